@@ -59,7 +59,8 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
 
     A model calls it in training, so that the gradient of any loss updates its running statistics. It has no
     forward-mode derivative. The methods of jfed average the gradients of several calls; in a training loop of your own,
-    `vjp` does that. In `jax.shard_map`, statistics that several devices share get the mean of their gradients.
+    `vjp` does that. In `jax.shard_map` with `check_vma=True`, statistics that several devices share get the mean of
+    their gradients. Around a map without such types they get the sum, so differentiate inside it.
 
     Args:
       output: the model's predictions.

@@ -77,7 +77,9 @@ def meets_a_mask(passing: tuple[str, ...]) -> bool:
 def meets_a_rate() -> bool:
     """Whether a later link of a chain multiplies the result of the calling link, as an optimizer does by its rate."""
     chains = (frame for frame in _callers() if _finished_links().get(frame.f_code) == "new_state")
-    return any(_code(link) in _scaling() for frame in chains for link in _following_links(frame))
+    scales = [link for frame in chains for link in _following_links(frame) if _code(link) in _scaling()]
+    factors = [inspect.getclosurevars(link).nonlocals.get("step_size") for link in scales]
+    return not all(isinstance(factor, int | float) and factor == 1 for factor in factors)
 
 
 @functools.cache

@@ -147,19 +147,25 @@ def _warn_if_masks_stay(augment: Callable, x: Tree) -> None:
     """Warns if one bright pixel of a black image ends up elsewhere, in examples whose labels are masks."""
     if getattr(x, "ndim", 0) < 3:
         return
-    images = np.zeros((16, *x.shape[1:]), x.dtype)
-    images[:, x.shape[1] // 4, x.shape[2] // 4] = 255 if x.dtype == np.uint8 else 1
-    with jax.ensure_compile_time_eval():
-        after = augment(jax.random.key(0), jnp.asarray(images))
-    if not _validate.is_concrete(after):
+    black, keys = np.zeros(x.shape, x.dtype), range(-(-16 // len(x)))
+    images, pixel = black.copy(), np.s_[:, x.shape[1] // 4, x.shape[2] // 4]
+    images[pixel] = 255 if x.dtype == np.uint8 else 1
+    try:
+        with jax.ensure_compile_time_eval():
+            both = [[augment(jax.random.key(i), jnp.asarray(one)) for i in keys] for one in (images, black)]
+        change = np.abs(np.subtract(*(np.concatenate(each).astype(float) for each in both)))  # without added noise
+    except Exception:  # it needs the values of a trace, or fails again in the step
         return
-    after = np.asarray(after)
-    if after.shape != images.shape or np.any(after.reshape(16, -1).max(1) > after[images > 0].reshape(16, -1).max(1)):
+    if change.shape[1:] != x.shape[1:] or np.any(_highest(change) > _highest(change[pixel])):
         messages.warn(
             messages.DoubtfulTraining,
             "sgd(augment): it moves the pixels of the images, and their masks stay where they are",
             "Choose one such as colour_jitter, or augment both in your loss",
         )
+
+
+def _highest(rows: np.ndarray) -> np.ndarray:
+    return rows.reshape(len(rows), -1).max(1)
 
 
 def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: Batching, epochs: int) -> ClientWork:

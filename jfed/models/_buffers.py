@@ -1,7 +1,8 @@
 """The arrays of a module that no gradient trains, for the adapters of flax and Equinox.
 
 Fixed arrays, such as a table or an order, are constants of the model and not part of `params`. Flags and counters among
-running statistics are stored as floats, since clients average them, and the module gets them rounded.
+running statistics are stored as floats, since clients average them, and the module gets them rounded. In
+float32 they are exact up to 2^24.
 """
 
 import functools
@@ -14,7 +15,7 @@ import numpy as np
 from jax.extend.core import Jaxpr
 
 from jfed import messages
-from jfed._jax import dataflow, passes, programs
+from jfed._jax import bodies, dataflow, passes, programs
 from jfed.core import Tree
 
 
@@ -45,7 +46,7 @@ class Constants:
         """
         program = passes.flat(after_call, *given.values()).jaxpr
         for path, before, after in zip(given, program.invars, program.outvars, strict=True):
-            if after is not before:
+            if _origin(program, after) is not before:
                 messages.warn(
                     messages.DoubtfulTraining,
                     f"{self._where}: the module changes {_name(path)}, which is not part of params, so each call "
@@ -90,16 +91,41 @@ class Constants:
                 messages.note(f"{_name(path)} is no parameter, so it is drawn from the seed 0, whatever the key.")
 
 
+def _origin(program: Jaxpr, array: Any) -> Any:
+    """The earliest array of a program from which scans have only passed on this one."""
+    eqn = next((eqn for eqn in program.eqns if any(v is array for v in eqn.outvars)), None)
+    loop = None if eqn is None else bodies.of(eqn)
+    if eqn is None or not isinstance(loop, bodies.Scan):
+        return array
+    body = passes.inline(loop.body).program.jaxpr
+    place = next(i for i, v in enumerate(eqn.outvars) if v is array)
+    within = _origin(body, body.outvars[place])
+    operand = next((x for x, v in zip(eqn.invars, body.invars, strict=True) if v is within), None)
+    return array if operand is None or operand.aval != array.aval else _origin(program, operand)
+
+
 def as_floats(statistics: Tree) -> Tree:
     """Running statistics with floats in place of their flags and counters."""
     return jax.tree.map(lambda x: jnp.asarray(x, float) if _is_discrete(x) else x, statistics)
+
+
+def following(new: Tree, old: Tree) -> Tree:
+    """`as_floats` after a call. A counter keeps the fraction that rounding has hidden, or averaging would bias it."""
+
+    def one(new: Any, old: jax.Array) -> Any:
+        if not _is_discrete(new) or _is_discrete(old):
+            return new
+        is_flag = jnp.result_type(new) == jnp.bool_
+        return jnp.asarray(new, old.dtype) + (0 if is_flag else jax.lax.stop_gradient(old - jnp.round(old)))
+
+    return jax.tree.map(one, new, old)
 
 
 def rounded_like(statistics: Tree, shapes: Tree) -> Tree:
     """Undoes `as_floats`, given the module's own statistics or their shapes."""
 
     def one(x: jax.Array, like: Any) -> jax.Array:
-        return jnp.round(x).astype(like.dtype) if _is_discrete(like) and not _is_discrete(x) else x
+        return jnp.round(x).astype(jnp.result_type(like)) if _is_discrete(like) and not _is_discrete(x) else x
 
     if not any(map(_is_discrete, jax.tree.leaves(shapes))):
         return statistics
@@ -117,6 +143,8 @@ def by_names(tree: Tree) -> dict[tuple, Any]:
 
 
 def _is_discrete(x: Any) -> bool:
+    if isinstance(x, int):
+        return True
     return hasattr(x, "dtype") and not _is_key(x) and not jnp.issubdtype(x.dtype, jnp.inexact)
 
 

@@ -16,10 +16,11 @@ from jax.extend.core import JaxprEqn
 
 from jfed import _machine, _origins
 from jfed._distributed import _varying
-from jfed._jax import bodies, programs
-from jfed._validate import takes
+from jfed._jax import bodies, operations, programs
+from jfed._jax.operations import Kind
 from jfed.core import Tree
 from jfed.models import _buffers
+from jfed.models._from_flax import _flax
 from jfed.models._from_flax._initial import without_compiling
 from jfed.models._rewrites import _users
 from jfed.models.interface import Model
@@ -34,8 +35,9 @@ def from_equinox(make: Callable[[jax.Array], Any]) -> Model:
     """Makes a model of an Equinox module, which is written for one example.
 
     With a key the module trains, and its argument `key` gets another key for each example. Without one it runs in
-    `eqx.nn.inference_mode`; an argument `inference` of its `__call__` is set too. Integer and bool arrays, such as an
-    order or a mask, are constants: those that `make(jax.random.key(0))` has.
+    `eqx.nn.inference_mode`; an argument such as `inference` or `train` of its `__call__` is set too. Integer and bool
+    arrays, such as an order or a mask, are constants: those that `make(jax.random.key(0))` has. As always in Equinox, a
+    table of floats is trained unless the module reads it through `jax.lax.stop_gradient`.
 
     A module with stateful layers, such as BatchNorm, is called as `y, state = module(x, state)`. Clients average that
     state as running statistics (`jfed.statistics`), and the module gets its flags and counters rounded.
@@ -99,10 +101,10 @@ class _Adapter:
         """The predictions for a batch; in training their gradient updates the state."""
         module = self._whole(params["params"] if self.has_state else params)
         module = self._eqx.nn.inference_mode(module) if key is None else module
-        rows = len(jax.tree.leaves(x)[0])
+        rows = jax.tree.leaves(x)[0].shape[0]
         keys = None if key is None else jax.random.split(key, rows)
         if not self.has_state:
-            return jax.vmap(functools.partial(_call, module, ()))(x, keys)
+            return _without_state(module, x, keys)
 
         old, axis_name = params["batch_stats"].value, self._axis_name()
         real = None if real is None or key is None else real | ~jnp.any(real)
@@ -122,7 +124,7 @@ class _Adapter:
         # With varying types JAX cannot take a mean over an axis of `vmap`.
         of_batch = _varying.on_any_types(jax.vmap(of_example, out_axes=(0, None), axis_name=axis_name), "from_equinox")
         out, new = of_batch(x, keys, weights)
-        return out if key is None else measure(out, old, _buffers.as_floats(new))
+        return out if key is None else measure(out, old, _buffers.following(new, old))
 
     def _made(self, key: jax.Array) -> tuple[Any, Any]:
         made = self._make(key)
@@ -175,15 +177,31 @@ def _state_type(eqx: Any) -> Any:
     return State
 
 
+def _without_state(module: Any, x: Tree, keys: jax.Array | None) -> Tree:
+    try:
+        return jax.vmap(functools.partial(_call, module, ()))(x, keys)
+    except NameError as error:
+        if "unbound axis name" not in str(error):
+            raise
+        raise ValueError(
+            "from_equinox: a module without a state sums over a named axis, in which padding rows would count. Take "
+            "eqx.nn.BatchNorm or GroupNorm, or write its vmap yourself and give it to models.from_pair."
+        ) from error
+
+
 def _call(module: Any, state: tuple, x: Tree, key: jax.Array | None) -> Any:
     """Calls a module for one example; `state` is empty, or holds its state."""
-    settings = {"key": key, "inference": key is None}
-    named = {name: value for name, value in settings.items() if takes(module, name)}
-    arguments = inspect.signature(module).parameters.values()
-    needed = [a for a in arguments if a.default is a.empty and a.kind is a.POSITIONAL_OR_KEYWORD]
-    several = len([a for a in needed if a.name not in named]) > 1 + len(state)
+    arguments = inspect.signature(module).parameters
+    needed = [name for name, a in arguments.items() if a.default is a.empty and a.kind is not a.VAR_KEYWORD]
+    named: dict[str, Any] = _flax.mode(module, training=key is not None)
+    named |= {"inference": key is None} if "inference" in arguments else {}
+    if "key" in arguments:  # a module may split it in inference too
+        named["key"] = jax.random.key(0) if key is None and "key" in needed else key
+    if state and "state" in arguments:
+        named["state"], state = state[0], ()
+    several = len([name for name in needed if name not in named]) > 1 + len(state)
     if several and isinstance(x, dict):
-        return module(**x, **named, **({"state": state[0]} if state else {}))
+        return module(**x, **named)
     inputs = tuple(x) if several and isinstance(x, tuple | list) else (x,)
     return module(*inputs, *state, **named)
 
@@ -193,8 +211,14 @@ def _with_weighted_sums(axis_name: Hashable, weight: jax.Array, eqn: JaxprEqn, o
 
     The weights are 0 for padding rows and have the mean 1, so a mean over the batch becomes that of the real rows.
     """
+    names = eqn.params.get("axes", eqn.params.get("axis_name"))
     if eqn.primitive.name in _SUMS and axis_name in eqn.params["axes"]:
         return programs.bound(eqn, [(x * weight).astype(jnp.result_type(x)) for x in operands])
+    if operations.kind(eqn) & Kind.COLLECTIVE and axis_name in jax.tree.leaves(names):
+        raise ValueError(
+            f"from_equinox: {eqn.primitive.name} over the batch would count the padding rows of a short batch. Take "
+            "means, as BatchNorm does."
+        )
     if not any(bodies.primitives(inner) & _SUMS for inner in bodies.inner(eqn)):
         return programs.bound(eqn, operands)
     holder = bodies.of(eqn)

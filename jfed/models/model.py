@@ -199,6 +199,11 @@ def from_linen(
         losses = "losses"
     sources = _flax_losses.sources_of("from_linen", losses, takes_types=False)
     others = collections.keys() - {"params", "batch_stats", *(source.collection for source in sources)}
+    if "_overwrite_with_gradient" in others:
+        raise ValueError(
+            f"from_linen({type(module).__name__}): its scales for fp8 are updated through their gradients, which jfed "
+            "would leave out. Take plain layers, and models.mixed_precision for 16 bits."
+        )
     if sown := [name for name in sorted(others) if not _needs_collection(trained, sample, collections, name)]:
         raise ValueError(
             f"from_linen({type(module).__name__}): the module makes the collections {sown}, which are neither "
@@ -236,13 +241,13 @@ def from_linen(
         if key is not None:  # flax draws from "params" for all other streams
             named |= {"rngs": {"dropout": key, "params": jax.random.fold_in(key, 0)}}
             named["mutable"].append("batch_stats")
-        measures = has_statistics and key is not None
+        measures, constants = has_statistics and key is not None, fixed.collections()
         with linen_layers_told() if measures else contextlib.nullcontext():
             with _flax_head.watched_in_linen(head), _flax_layers.labelled_in_linen(), labels.within(params):
-                out, changed = called.apply(variables | fixed.collections(), *args, **named)
+                out, changed = called.apply(variables | constants, *args, **named)
                 out = labels.labelled("", "output", out)
         if others and has_losses:
-            fixed.check_call(lambda constants: called.apply(variables | constants, *args, **named)[1])
+            fixed.check_call(constants, changed, lambda own: called.apply(variables | own, *args, **named)[1])
         if has_losses:
             _flax_losses.report_linen(sources, changed)
         out = methods.prediction("from_linen", out, None if request else output)
@@ -315,9 +320,9 @@ def _measured(
     with counting(real):
         features, out, new = run(params, x, key, head)
     old, new = ([n.value for n in jax.tree.leaves(t, is_leaf=is_running) if is_running(n)] for t in (params, new))
-    new = _buffers.as_floats(new)
+    new = _buffers.following(jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)), old)
     labels.statistics(old, new)
-    return measure((features, out), old, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(new)))
+    return measure((features, out), old, new)
 
 
 def plain_params(state: Any) -> Tree:

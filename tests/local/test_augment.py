@@ -111,6 +111,6 @@ def test_an_augmentation_that_moves_pixels_beside_masks_warns():
             jax.eval_shape(method.round, method.init(jnp.zeros(())), cohort, jax.random.key(0))
         return doubts
 
-    assert not traced(lambda key, x: x / 2 + 0.1)
+    assert not traced(lambda key, x: x / 2 + jax.random.normal(key, (2, 8, 8, 1)))
     with pytest.warns(messages.DoubtfulTraining, match="masks stay"):
         traced(data.augment.crop_flip())

@@ -11,7 +11,7 @@ import pytest
 from flax import linen, nnx
 from helpers.float64 import enable_x64
 
-from jfed import algorithms, data, local, messages, models, sampling, tree
+from jfed import algorithms, data, local, messages, models, run, sampling, tree
 from jfed.models import Model, from_linen, from_nnx, from_pair
 
 KEY = jax.random.key(0)
@@ -229,7 +229,7 @@ def test_a_change_of_a_constant_of_linen_warns_that_it_is_lost():
 
 class CountingInStatistics(nnx.Module):
     def __init__(self, rngs):
-        self.calls, self.head = nnx.BatchStat(jnp.zeros((), int)), nnx.Linear(3, 2, rngs=rngs)
+        self.calls, self.head = nnx.BatchStat(0), nnx.Linear(3, 2, rngs=rngs)
 
     def __call__(self, x):
         x = x + jnp.arange(9.0)[self.calls[...]]
@@ -245,9 +245,11 @@ def test_a_counter_among_the_statistics_becomes_the_mean_of_the_clients_steps(ma
     work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2)
     population = data.population({"x": jnp.ones((8, 3)), "y": jnp.zeros(8, int)}, [2, 6])
     method = algorithms.fedavg(work)
-    state, _ = method.round(method.init(model.init(KEY)), sampling.full(steps=work.steps)(population, KEY, 0), KEY)
+    state, _ = run.scan_rounds(
+        method, sampling.full(steps=work.steps), population, method.init(model.init(KEY)), KEY, rounds=2
+    )
     (calls,) = jax.tree.leaves(tree.untrained(state.params))
-    assert calls == (2 * 1 + 6 * 3) / 8
+    assert calls == 2 * (2 * 1 + 6 * 3) / 8
 
     def predictions(count):
         counted = jax.tree.map(lambda x: x if x.ndim else jnp.float32(count), state.params)

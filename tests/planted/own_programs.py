@@ -106,7 +106,7 @@ FAULTS = [
     Fault(
         "buffers: the state of Equinox is never updated",
         "jfed/models/equinox_modules.py",
-        "measure(out, old, _buffers.as_floats(new))",
+        "measure(out, old, _buffers.following(new, old))",
         "out",
         "tests/models/test_equinox_modules.py -k short_last_batch",
     ),
@@ -116,6 +116,13 @@ FAULTS = [
         "jax.lax.pmean(change",
         "jax.lax.psum(change",
         "tests/models/test_equinox_modules.py -k move_by_their_mean",
+    ),
+    Fault(
+        "buffers: a counter loses its fraction in each round",
+        "jfed/models/_buffers.py",
+        "0 if is_flag else",
+        "0 if True else",
+        "tests/models/test_model.py -k a_counter_among",
     ),
     Fault(
         "buffers: an averaged counter is cut off, and not rounded",

@@ -83,15 +83,23 @@ class FixedCollections(_buffers.Constants):
         """Their values."""
         return self._with_arrays(self.values()) if self._shapes else {}
 
-    def check_call(self, call: Callable[[dict[str, Tree]], dict[str, Tree]]) -> None:
-        """Warns if `call`, from the collections to those that the module has after a call, changes one of them."""
-        given = self.values()
+    def check_call(self, before: dict[str, Tree], after: dict[str, Tree], call: Callable) -> None:
+        """Warns if a call has changed one of them.
+
+        Args:
+          before: the collections that it was given.
+          after: those that it has returned.
+          call: calls the module in the same way, from the former to the latter.
+        """
+        given, returned = _buffers.by_names(before), _buffers.by_names(after)
+        replaced = {path: x for path, x in given.items() if returned.get(path, x) is not x}
 
         def after_call(*arrays: jax.Array) -> list[jax.Array]:
-            after = _buffers.by_names(call(self._with_arrays(dict(zip(given, arrays, strict=True)))))
-            return [after[path] for path in given]
+            changed = _buffers.by_names(call(self._with_arrays(given | dict(zip(replaced, arrays, strict=True)))))
+            return [changed[path] for path in replaced]
 
-        self.warn_of_changes(given, after_call, _TO_SOW)
+        if replaced:
+            self.warn_of_changes(replaced, after_call, _TO_SOW)
 
     def _with_arrays(self, arrays: dict[tuple, Any]) -> dict[str, Tree]:
         return jax.tree.map_with_path(lambda path, _: arrays[_buffers.names_in(path)], self._shapes)

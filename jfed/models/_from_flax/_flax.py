@@ -165,14 +165,15 @@ def linen_layers_told() -> Iterator[None]:
             return call(*args, **rest)
         # Keeps a `linen.jit` inside the module from reusing a program that holds the rows of an earlier `counting`.
         layer.scope.flags = {**layer.scope.flags, "counting_trace": trace}
-        if context.method_name != "__call__" or not _keeps_statistics(layer):
+        if context.method_name != "__call__" or not _own_statistics(layer):
             return call(*args, **rest)
         if takes(context.orig_method, "mask"):
             told.add(layer.path)
             x = args[0] if args else next(iter(rest.values()))
             rest = rest | {"mask": _mask(layer, x, rest.get("mask"))}
         out = call(*args, **rest)
-        if layer.path not in told and not isinstance(layer, linen.SpectralNorm):  # its statistics are of weights
+        is_of_weights = isinstance(layer, linen.SpectralNorm)
+        if layer.path not in told and not is_of_weights and _has_floats(_own_statistics(layer)):
             _refuse(layer)
         return out
 
@@ -180,10 +181,9 @@ def linen_layers_told() -> Iterator[None]:
         yield
 
 
-def _keeps_statistics(layer: Any) -> bool:
-    """Whether the layer has running statistics of its own, and not only those of a layer inside it."""
-    own = [value for value in layer.variables.get("batch_stats", {}).values() if not isinstance(value, Mapping)]
-    return _has_floats(own)
+def _own_statistics(layer: Any) -> list[Tree]:
+    """The running statistics of a layer, without those of the layers inside it."""
+    return [value for value in layer.variables.get("batch_stats", {}).values() if not isinstance(value, Mapping)]
 
 
 def _has_floats(statistics: Tree) -> bool:
@@ -213,8 +213,7 @@ def _measuring(module: Any) -> list[Any]:
     """Lists the layers that have running statistics of their own."""
     nnx = package("nnx")
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
-    own = ([value for value in vars(layer).values() if isinstance(value, nnx.BatchStat)] for layer in layers)
-    return [layer for layer, statistics in zip(layers, own, strict=True) if _has_floats(statistics)]
+    return [layer for layer in layers if any(isinstance(value, nnx.BatchStat) for value in vars(layer).values())]
 
 
 @functools.cache
@@ -243,7 +242,8 @@ def subclass(bases: tuple[type, ...], call: Callable | None = None) -> type:
 
 def _unless_masked(kind: Any) -> Callable:
     def call(self: Any, *args: Any, **rest: Any) -> Any:
-        if _counted.get() is not None:
+        own = [value for value in vars(self).values() if isinstance(value, package("nnx").BatchStat)]
+        if _counted.get() is not None and _has_floats(own):
             _refuse(self)
         return kind.__call__(self, *args, **rest)
 
