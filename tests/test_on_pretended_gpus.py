@@ -4,10 +4,9 @@ import csv
 import os
 import re
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+from helpers import manual
 
 COMMANDS = {
     "federated": "--methods fedavg scaffold --tune learning_rate=0.000001,0.1 --model mlp:8 --seeds 1",
@@ -20,7 +19,7 @@ COMMANDS = {
 def test_a_comparison_learns_on_two_gpus(name, tmp_path):
     flags = re.sub(r"--xla_force_host_platform_device_count=\d+", "", os.environ["XLA_FLAGS"]).strip()
     words = f"compare {COMMANDS[name]} --data heart --rounds 10 --out {tmp_path / 'out'}".split()
-    command = [sys.executable, Path(__file__).parent / "helpers" / "mock_gpus.py", *words]
+    command = [*manual.python("2xT4"), "-m", "jfed", *words]
     ran = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"XLA_FLAGS": flags}, timeout=600)
     assert ran.returncode == 0, ran.stderr[-3000:]
     with open(tmp_path / "out" / "table.csv", encoding="utf-8") as file:

@@ -16,6 +16,9 @@ from PIL import Image
 HOUSE = Path(__file__).parents[2]
 DOCS = HOUSE / "docs"
 PAGES = [HOUSE / "README.md", HOUSE / "CONTRIBUTING.md", HOUSE / "CHANGELOG.md", *sorted(DOCS.rglob("*.md"))]
+FIRST_PAGES = [DOCS / f"{name}.md" for name in ("one_round", "compare", "write_a_method", "your_model", "many_devices")]
+REHEARSED = ["1xT4", "1xv5e", "8xA100"]  # the machines on which README, these pages and the notebooks run
+on_every_machine = pytest.mark.parametrize("machine", ["cpu", *REHEARSED])
 
 _COMMAND = re.compile(r"^(?:srun |exec |python -m )*jfed (.*)$", re.M)
 _NEEDS_PYTORCH = re.compile(r"net\.py:Net|torchvision:|timm:")
@@ -28,6 +31,11 @@ from jfed import models
 def unet(num_classes):
     return models.from_nnx(lambda rngs: nnx.Conv(1, num_classes, (3, 3), rngs=rngs))
 """
+
+
+def python(machine="cpu"):
+    """The words that start Python on the CPU, or on a machine of rehearsal.py."""
+    return [sys.executable] if machine == "cpu" else [sys.executable, Path(__file__).with_name("rehearsal.py"), machine]
 
 
 def blocks(page, kind="python"):
@@ -62,6 +70,16 @@ def names_of(commands):
     return [f"{page.stem}-{pages[: i + 1].count(page)}" for i, page in enumerate(pages)]
 
 
+def rehearsed(commands):
+    """Cases `(page, line, machine)`: all commands on the CPU, and those of the first pages on rehearsed machines."""
+    cases = []
+    for (page, line), name in zip(commands, names_of(commands), strict=True):
+        machines = REHEARSED if page in (HOUSE / "README.md", *FIRST_PAGES) else []
+        cases.append(pytest.param(page, line, "cpu", id=name))
+        cases += [pytest.param(page, line, machine, id=f"{name}-{machine}") for machine in machines]
+    return cases
+
+
 def words_of(line):
     return shlex.split(line.replace("$SLURM_ARRAY_TASK_ID", "0"), comments=True)
 
@@ -94,20 +112,31 @@ def write_files(page, line):
             write()
 
 
-def run(page, line, folder, monkeypatch):
+def run(page, line, folder, monkeypatch, machine="cpu"):
     """Runs a command of a page, shortened, in a folder with the files that it names, and returns what it prints.
 
     It gets a process of its own: without the compiler's optimisations, which tests turn off, it would take minutes.
+    The commands that run on rehearsed machines are so short that compiling them takes longer.
     """
     monkeypatch.chdir(folder)
     write_files(page, line)
-    env = os.environ | {"XLA_FLAGS": "", "PYTHONPATH": str(HOUSE)}
-    command = [sys.executable, "-m", "jfed", *shortened(line)]
+    flags = "" if machine == "cpu" else "--xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
+    env = os.environ | {"XLA_FLAGS": flags, "PYTHONPATH": str(HOUSE)}
+    command = [*python(machine), "-m", "jfed", *shortened(line)]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=800)
     if done.returncode and "--download" in done.stderr.splitlines()[-1]:
         pytest.skip("its data set is not on this machine")
     assert done.returncode == 0, done.stderr[-2500:]
     return done.stdout + done.stderr
+
+
+def printed(code, folder, machine="cpu"):
+    """Runs code as a script, with the compiler's optimisations that the tests turn off, and returns what it prints."""
+    (folder / "script.py").write_text(code, encoding="utf-8")
+    env = os.environ | {"XLA_FLAGS": "", "MPLBACKEND": "agg"}
+    done = subprocess.run([*python(machine), "script.py"], cwd=folder, env=env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def _definitions(block):
