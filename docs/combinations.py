@@ -56,7 +56,7 @@ def verdict(method: str, workload: tuple, protection: dict) -> str:
     try:
         design, options = _planning.designed([method], None, SIZES | values | protection, train, {})
         workloads = _planning.workloads_of(design, options)
-        with messages.collected() as doubts, workloads.precision():
+        with messages.collected() as doubts, workloads.context():
             _, cells = _planning.planned(design, options, workloads)
             cell = cells[0].first()
             population = cell.clients.of_seed(0)[0]

@@ -178,11 +178,26 @@ def cpu() -> "jax.Device":
         return jax.local_devices()[0]
 
 
-def free_memory() -> float:
-    """Bytes free on the device; a CPU, which does not tell and is shared, has half of what the host has left."""
+def device() -> "jax.Device":
+    """The first device of the kind on which programs that are traced now run, unless their arguments lie elsewhere."""
     import jax
 
-    stats = jax.local_devices()[0].memory_stats() or {}
+    default = jax.config.jax_default_device
+    is_cpu = getattr(default, "platform", default) == "cpu" or is_beside_accelerators()
+    return cpu() if is_cpu else jax.local_devices()[0]
+
+
+def is_beside_accelerators(mesh: "jax.sharding.Mesh | jax.sharding.AbstractMesh | None" = None) -> bool:
+    """Whether a mesh has CPU devices on a machine with accelerators; by default the mesh around this call, if any."""
+    import jax
+
+    of_mesh = (jax.sharding.get_abstract_mesh() if mesh is None else mesh.abstract_mesh).abstract_device
+    return of_mesh is not None and of_mesh.device_kind == "cpu" and jax.local_devices()[0].device_kind != "cpu"
+
+
+def free_memory() -> float:
+    """Bytes free on the device; a CPU, which does not tell and is shared, has half of what the host has left."""
+    stats = device().memory_stats() or {}
     if "bytes_limit" in stats:
         return stats["bytes_limit"] - stats.get("bytes_in_use", 0)
     if not hasattr(os, "sysconf"):  # not a Unix
@@ -195,8 +210,8 @@ def on_accelerator() -> bool:
     """Whether programs that are traced now run on a GPU or TPU, unless their arguments lie elsewhere."""
     import jax
 
-    device = jax.config.jax_default_device
-    return (getattr(device, "platform", device) or jax.default_backend()) != "cpu"
+    default = jax.config.jax_default_device
+    return (getattr(default, "platform", default) or jax.default_backend()) != "cpu" and not is_beside_accelerators()
 
 
 def host_runs_loops() -> bool:
@@ -218,9 +233,7 @@ def can_call_host() -> bool:
 
 def device_memory() -> float:
     """Bytes that JAX may use on one accelerator, whether in use or not; those of a T4 if the device does not tell."""
-    import jax
-
-    stats = jax.local_devices()[0].memory_stats() or {}
+    stats = device().memory_stats() or {}
     return stats.get("bytes_limit") or 11.7e9
 
 
@@ -239,9 +252,7 @@ def host_memory() -> float:
 
 def peak_memory() -> int:
     """The most bytes held so far: on the device where it tells, else by this process; 0 where neither is known."""
-    import jax
-
-    stats = jax.local_devices()[0].memory_stats() or {}
+    stats = device().memory_stats() or {}
     if "peak_bytes_in_use" in stats:
         return stats["peak_bytes_in_use"]
     try:

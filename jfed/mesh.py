@@ -23,12 +23,10 @@ import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from jfed import _axis, _machine, _marks, _validate
-from jfed._distributed import _explicit, _processes
+from jfed._distributed import _explicit, _processes, _virtual
 from jfed._jax import compatibility
 from jfed.core import Tree
 from jfed.tree import OffDevice
-
-_MOST_VIRTUAL = 1024  # devices into which a CPU is split; each has threads of its own
 
 
 def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)) -> Mesh:
@@ -37,29 +35,38 @@ def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)
     `shape` counts the devices along each axis, and `names` has one name per axis. By default all devices lie along one.
     The slow links between GPU nodes or TPU slices lie along the first axes, so name last those that send most.
 
+    If `shape` needs more accelerators than there are, the mesh takes the virtual devices of `use_cores`, and a note
+    says so. Without a `shape` it always takes the accelerators.
+
     >>> make((1,)).axis_names
     ('clients',)
     """
+    if shape is None and _processes.device_count() == 1 and tuple(names) != ("clients",):  # who need no second device
+        _virtual.say_that_nothing_is_sent()
     shape = (_processes.device_count(),) if shape is None else tuple(np.atleast_1d(shape).tolist())
     if not shape or len(shape) != len(names):
         raise ValueError(f"make(shape={shape}, names={tuple(names)}): there must be an axis, and one name for each.")
     needed = int(np.prod(shape))
-    if needed > _processes.device_count() or min(shape) < 1:
+    if min(shape) < 1:
+        raise ValueError(f"make(shape={shape}): an axis has no devices. Give sizes of at least 1.")
+    available = _virtual.devices(needed)
+    if needed > len(available):
         raise ValueError(
-            f"make(shape={shape}): needs {needed} devices and there are {_processes.device_count()}; use a smaller "
-            "shape, or on CPU set XLA_FLAGS=--xla_force_host_platform_device_count before JAX starts."
+            f"make(shape={shape}): needs {needed} devices and there are {len(available)}. "
+            f"{_virtual.how_to_get(needed)}, or give a smaller shape."
         )
     _machine.avoid_hanging_cache()
-    devices, types = _processes.devices()[:needed], (AxisType.Auto,) * len(shape)
+    devices, types = available[:needed], (AxisType.Auto,) * len(shape)
     if len(set(map(_slice_of, devices))) == 1:
         return jax.make_mesh(shape, tuple(names), axis_types=types, devices=devices)
-    return Mesh(_over_slices(shape, sorted(_processes.devices(), key=_slice_of)[:needed]), tuple(names), types)
+    return Mesh(_over_slices(shape, sorted(available, key=_slice_of)[:needed]), tuple(names), types)
 
 
 def from_text(text: str, axes: Sequence[str]) -> Mesh:
     """Makes the mesh of an option such as `--mesh clients=2,model=4`, which may name some of `axes`.
 
-    The mesh has all these axes, in their order. If JAX has not started, a CPU is split into as many devices as needed.
+    The mesh has all these axes, in their order. If JAX has not started, a CPU is split into as many devices as needed;
+    the mesh takes these if the machine has too few accelerators.
 
     >>> dict(from_text("model=1", ("clients", "model")).shape)
     {'clients': 1, 'model': 1}
@@ -84,7 +91,7 @@ def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
         raise ValueError(f"{where}: each process needs as many devices; take a multiple of {_processes.joined()}.")
     forced = re.findall(r"xla_force_host_platform_device_count=(\d+)", os.environ.get("XLA_FLAGS", ""))
     is_open = _processes.joined() > 1 or each > max(jax.config.jax_num_cpu_devices, *map(int, forced), 1)
-    if is_open and each <= _MOST_VIRTUAL and not compatibility.has_started():
+    if is_open and each <= _virtual.MOST and not compatibility.has_started():
         use_cores(each)
     return sizes
 
@@ -114,7 +121,8 @@ def use_cores(count: int | None = None) -> None:
 
     By default all cores form one device, which computes small operations one after another. With
     `sharded(mesh.make(), lanes(1))` each core trains its own clients, also in a program that you compile yourself,
-    where `clients.on_cores` does not. Accelerators are not affected. Call it before JAX starts.
+    where `clients.on_cores` does not. Call it before JAX starts. Accelerators stay the default devices; only a mesh
+    whose shape needs more than there are takes those of the CPU.
 
     In your own loop, read a result every few rounds: with more than a hundred programs in flight on several CPU
     devices XLA hangs. `run.iterate` does this for you.

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from jax.sharding import AxisType
 
-from jfed import mesh
+from jfed import collectives, mesh
+from jfed._distributed import _virtual
 
 
 def test_a_mesh_takes_all_devices_and_has_automatic_axes():
@@ -65,3 +66,19 @@ def test_a_number_of_devices_that_was_chosen_before_stays(monkeypatch):
     mesh.use_cores()
     with pytest.raises(ValueError, match=r"use_cores\(count=3\): JAX has started with 8 CPU devices; call it before"):
         mesh.use_cores(3)
+
+
+@pytest.mark.parametrize(("shape", "lines"), [((1, 1), 1), ((1, 2), 0), ((2, 1), 0)])
+@pytest.mark.parametrize("ring", [collectives.ring_all_reduce, collectives.compressed.ring("scaled_sign")])
+def test_a_ring_on_a_mesh_of_one_device_says_once_that_it_sends_nothing(ring, shape, lines, capsys):
+    _virtual.say_that_nothing_is_sent.cache_clear()
+    on_mesh = mesh.shard_map(mesh=mesh.make(shape, ("data", "model")), in_specs=jax.P("data"), out_specs=jax.P("data"))
+    jax.eval_shape(on_mesh(lambda x: ring(ring(x, "data"), "data")), np.ones((2, 13), np.float32))
+    assert capsys.readouterr().err.count("its collectives send nothing") == lines
+
+
+def test_a_mesh_of_all_devices_says_if_that_is_one_unless_it_is_for_clients(monkeypatch, capsys):
+    monkeypatch.setattr(jax, "device_count", lambda: 1)
+    _virtual.say_that_nothing_is_sent.cache_clear()
+    assert mesh.make().size == mesh.make((1,), ("data",)).size == 1 and not capsys.readouterr().err
+    assert mesh.make(names=("data",)).size == 1 and "use_cores(4)" in capsys.readouterr().err

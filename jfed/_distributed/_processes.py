@@ -11,6 +11,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import jax
@@ -29,6 +30,7 @@ _STOP = "jfed/stop"
 @dataclasses.dataclass
 class _Own:
     is_apart: bool = False
+    is_on_cpu: bool = False  # though it has accelerators
     is_terminated: bool = False
     has_stopped_others: bool = False
     cores: int | None = None
@@ -51,12 +53,31 @@ def index() -> int:
 
 def devices() -> list[jax.Device]:
     """The devices of these processes."""
+    if _own.is_on_cpu:
+        return jax.local_devices(backend="cpu")
     return jax.local_devices() if _own.is_apart else jax.devices()
 
 
 def device_count() -> int:
     """The number of their devices."""
+    if _own.is_on_cpu:
+        return len(devices())
     return jax.local_device_count() if _own.is_apart else jax.device_count()
+
+
+@contextlib.contextmanager
+def on_cpu() -> Iterator[None]:
+    """Lets a single process compute, in all its threads, as if the devices of its CPU were its only ones."""
+    with jax.default_device(_machine.cpu()):  # in place of one that the caller has set for this thread
+        was_on_cpu, _own.is_on_cpu = _own.is_on_cpu, True
+        with ThreadPoolExecutor(1) as thread:  # a new thread sees the default of all threads
+            default = thread.submit(lambda: jax.config.jax_default_device).result()
+        jax.config.update("jax_default_device", _machine.cpu())
+        try:
+            yield
+        finally:
+            jax.config.update("jax_default_device", default)
+            _own.is_on_cpu = was_on_cpu
 
 
 def joined() -> int:

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _marks, _validate
-from jfed._axis import joined, vary
-from jfed._distributed import _explicit
+from jfed._axis import joined, names_of, vary
+from jfed._distributed import _explicit, _virtual
 from jfed.core import Tree
 
 Axis = str | tuple[str, ...]
@@ -55,6 +55,9 @@ def on_any_axes(f: Collective) -> Collective:
 
     @functools.wraps(f)
     def call(tree: Tree, axis_name: Axis, **options: Any) -> Tree:
+        mesh = jax.sharding.get_abstract_mesh()
+        if mesh.size == 1 and all(name in mesh.manual_axes for name in names_of(axis_name)):
+            _virtual.say_that_nothing_is_sent()
         specs = functools.partial(_explicit.mirrored_specs, given=tree)
         return _explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs)
 

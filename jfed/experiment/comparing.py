@@ -208,7 +208,7 @@ def compare(
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         workloads = _planning.workloads_of(design, options, validates=validates)
-        with workloads.precision(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
+        with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
             with _choices.using(target.choices()):
                 return _compared(design, options, workloads, target, doubts)
 

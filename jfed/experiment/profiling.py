@@ -140,7 +140,8 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
         raise ValueError(f"{where}(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
     options |= {} if protocol is None else {"protocol": protocol}
     workloads = _planning.workloads_of(design, options, tests=False)
-    cell, *added = _cells.cells(_handed_on.resolved(design, workloads), workloads)
+    with workloads.context():
+        cell, *added = _cells.cells(_handed_on.resolved(design, workloads), workloads)
     if added:
         raise ValueError(
             f"{where}(epsilon=...): {cell.label} has no differential privacy; leave it out, or {where} the method "

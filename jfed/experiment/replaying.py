@@ -133,7 +133,7 @@ def replay(
     of_call = {name: options.pop(name) for name in _options.names("call") if name in options}
     design, of_call = _planning.designed([method], None, shared | options, train, of_call)
     workloads = _planning.workloads_of(design, of_call)
-    with workloads.precision():
+    with workloads.context():
         cell, *others = _planning.planned(design, of_call, workloads)[1]
         if any(other.label == cell.label for other in others):
             raise ValueError("replay: its options make several settings. Give one value for each.")

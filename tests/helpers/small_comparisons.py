@@ -45,7 +45,7 @@ def planned(methods, settings, train, values):
     of_call = {name: shared.pop(name) for name in options.names("call", yields=True) if name in shared}
     design, of_call = _planning.designed(methods, settings, shared, train, of_call)
     workloads = _planning.workloads_of(design, of_call)
-    with workloads.precision():
+    with workloads.context():
         return _planning.planned(design, of_call, workloads)
 
 

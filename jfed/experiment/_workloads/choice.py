@@ -4,7 +4,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jfed import _marks, graphs, messages
@@ -75,11 +75,14 @@ class Workloads:
         self._memo, self._models = Memo(), [level.get("model") for level in levels]
         self._arguments = set().union(*map(_by_name.taken_by, levels))
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
+        self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         batches.reserve_devices(settings)
 
-    def precision(self) -> contextlib.AbstractContextManager:
-        """The context in which the data are read, and the workloads are made and trained."""
-        return convex.in_float64() if self._is_convex else contextlib.nullcontext()
+    @contextlib.contextmanager
+    def context(self) -> Iterator[None]:
+        """The devices and the precision with which the data are read, and the workloads are made and trained."""
+        with self._on_enough_devices(), convex.in_float64() if self._is_convex else contextlib.nullcontext():
+            yield
 
     @functools.cached_property
     def data(self) -> Data:

@@ -208,9 +208,7 @@ def _installation() -> str:
 
 def _machine_and_switches() -> str:
     """What decides how jfed traces a program: default client maps follow the cores and the memory of a device."""
-    devices = (
-        f"{_processes.device_count()} {jax.local_devices()[0].device_kind} of {_machine.device_memory():.3g} bytes"
-    )
+    devices = f"{_processes.device_count()} {_machine.device().device_kind} of {_machine.device_memory():.3g} bytes"
     switches = f"kernels {os.environ.get('JFED_KERNELS') != '0'}, workarounds {_xla_cpu.APPLIED}"
     precision = f"precision {jax.config.jax_default_matmul_precision}"
     return f"{devices}, {_machine.usable_cores()} cores, {switches}, {precision}"

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from jfed import mesh as meshes
+from jfed._distributed import _virtual
 from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import plan as planning
@@ -44,7 +45,8 @@ class State(NamedTuple):
 
 def algorithm(request: planning.Request) -> Algorithm:
     """The method, whose state is a `State`."""
-    plan, mesh = planning.of(request), request.mesh
+    with _virtual.tracing_for(request.mesh):
+        plan, mesh = planning.of(request), request.mesh
     if request.chooses_schedule and plan.cuts_a_loop():
         request = request._replace(schedule=one_f_one_b_lockstep(request.size("pipe"), request.microbatches))
     step = Step(request.optimizer, plan.layout, jax.ShapeDtypeStruct((), jnp.result_type(float)))
@@ -115,7 +117,8 @@ def _gradients(request: planning.Request, plan: planning.Plan) -> Callable[[Tree
         batch = structure.unflatten(leaves)
         if plan.traced is not None and batch == request.batch:
             return kind(request, plan)
-        return kind(request, planning.for_batch(request, plan, batch))
+        with _virtual.tracing_for(request.mesh):
+            return kind(request, planning.for_batch(request, plan, batch))
 
     def gradient_for(batch: Tree) -> BatchGradient:
         leaves, structure = jax.tree.flatten(shapes_of(batch))

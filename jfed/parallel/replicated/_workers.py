@@ -16,7 +16,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from jfed import _axis, _marks, _validate, mesh
 from jfed._checkpoints.additions import Addition
-from jfed._distributed import _explicit, _varying
+from jfed._distributed import _explicit, _varying, _virtual
 from jfed._training import _keys, _optimizer
 from jfed.collectives import _buckets, _own, all_reduced, compressed, dedicated_servers_all_reduce
 from jfed.compress.words import named
@@ -133,7 +133,8 @@ def in_microbatches(
     def round_fn(state: Any, batch: Tree, key: jax.Array) -> tuple[Any, dict]:
         parts, key = split_batch(where, workers, batch, accumulate, "microbatches"), _keys.portable(key)
         if not separate and workers.count * accumulate > 1:
-            _losses.check_parts(where, _losses.unfilled(loss), state.params, batch, key, workers.count * accumulate)
+            with _virtual.tracing_for(workers.mesh):
+                _losses.check_parts(where, _losses.unfilled(loss), state.params, batch, key, workers.count * accumulate)
         return spread(state, parts, key)
 
     return round_fn

@@ -3,6 +3,7 @@
 Notation: n devices, B examples in the batch of a step, H steps in a round.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Sequence, Set
 from typing import Any
@@ -12,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _machine, _validate, declare, mesh, messages, tree
-from jfed._distributed import _processes
+from jfed._distributed import _processes, _virtual
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _strategies, registry
@@ -168,10 +169,20 @@ def reserve_devices(settings: Sequence[Values]) -> None:
         mesh.sizes_of(f"data={max(counts)}", ["data"])
 
 
+def on_enough_devices(settings: Sequence[Values], levels: Sequence[Values]) -> contextlib.AbstractContextManager:
+    """Moves a whole comparison to the CPU if any strategy lacks accelerators, so that its times stay comparable."""
+    of_strategies = [level for level in levels if "method" in level and is_strategy(level["method"])]
+    counts = [
+        values["devices"] for values in (*settings, *of_strategies) if _validate.is_whole(values.get("devices"), 1)
+    ]
+    return _virtual.where_needed(max(counts)) if counts else contextlib.nullcontext()
+
+
 def workload(request: Request) -> Distributed:
     """Makes the workload for the option `devices`."""
     options, is_together = request.options, _is_together(request.values)
-    available = jax.device_count() if is_together else jax.local_device_count()
+    with _processes.seen(is_together):
+        available = _processes.device_count()
     devices = available if request.values["devices"] == "all" else request.values["devices"]
     _validate.at_least_one("compare", "devices", devices, "give their number, such as 4")
     if is_together and devices != available:
@@ -179,7 +190,8 @@ def workload(request: Request) -> Distributed:
             f"compare(devices={devices}, together=True): the processes have {available}. Give that number."
         )
     if devices > available:
-        cure = "Give fewer." if _machine.on_accelerator() else f"Call jfed.mesh.use_cores({devices}) before JAX starts."
+        with _processes.seen(is_together):
+            cure = f"{_virtual.how_to_get(devices)}, or give fewer."
         if devices == jax.device_count():
             cure = "Give together=True to train on those of all processes."
         raise ValueError(f"compare(devices={devices}): this process has {available}. {cure}")

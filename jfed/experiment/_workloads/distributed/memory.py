@@ -56,7 +56,7 @@ def _available(devices: int) -> float:
     """The memory of each of so many devices; virtual ones share that of the host."""
     if _machine.on_accelerator():
         return _machine.device_memory()
-    return _machine.host_memory() / min(devices, jax.local_device_count())
+    return _machine.host_memory() / min(devices, jax.local_device_count("cpu"))
 
 
 def _refusal(what: str, needed: float, available: float, fix: str) -> ValueError:
