@@ -26,6 +26,9 @@ def of_kind(*names):
     return [pytest.param(*one, id=name) for one, name in chosen if one[1].split()[0] in names]
 
 
+TABLES = [case for case in manual.rehearsed(COMMANDS) if case.values[1].split()[0] in ("compare", "profile")]
+
+
 def test_no_command_is_left_out():
     assert {line.split()[0] for _, line in COMMANDS} == {
         *("check", "compare", "profile", "report"),
@@ -35,15 +38,22 @@ def test_no_command_is_left_out():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("page", "line"), of_kind("compare", "profile"))
-def test_the_command_runs_and_prints_a_table(page, line, tmp_path, monkeypatch):
-    printed = manual.run(page, line, tmp_path, monkeypatch)
+@pytest.mark.parametrize(("page", "line", "machine"), TABLES)
+def test_the_command_runs_and_prints_a_table(page, line, machine, tmp_path, monkeypatch):
+    printed = manual.run(page, line, tmp_path, monkeypatch, machine)
     if "--debug" in line:
         assert "All is finite" in printed and not (tmp_path / "runs").exists()
     elif line.startswith("profile"):
         assert "optimizer" in printed
     else:
         assert list(tmp_path.glob("runs/*/table.tex")) or "The job that ends last" in printed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", manual.REHEARSED)
+def test_the_quickstart_runs_on_accelerators(machine, tmp_path, monkeypatch):
+    manual.run(manual.HOUSE / "README.md", "quickstart --smoke --out out", tmp_path, monkeypatch, machine)
+    assert (tmp_path / "out" / "summary.json").exists()
 
 
 @pytest.mark.slow

@@ -34,13 +34,9 @@ def run(page, blocks=None):
     return names
 
 
-def printed(page, folder, chosen=slice(1)):
-    """Runs some blocks of a page as a script, with the compiler's optimisations that these tests turn off."""
-    (folder / "script.py").write_text("\n".join(manual.blocks(page)[chosen]))
-    env = os.environ | {"XLA_FLAGS": ""}
-    done = subprocess.run([sys.executable, "script.py"], cwd=folder, env=env, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def printed(page, folder, chosen=slice(1), machine="cpu"):
+    """Runs some blocks of a page as a script."""
+    return manual.printed("\n".join(manual.blocks(page)[chosen]), folder, machine)
 
 
 def numbers_in(text):
@@ -49,9 +45,10 @@ def numbers_in(text):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 1])
-def test_the_code_of_the_readme_prints_what_it_shows(number, tmp_path):
+@manual.on_every_machine
+def test_the_code_of_the_readme_prints_what_it_shows(machine, number, tmp_path):
     shown = re.findall(r"```python\n.*?```\n\n```\n(.*?)```", README, re.DOTALL)[number]
-    found = printed(HOUSE / "README.md", tmp_path, slice(number, number + 1))
+    found = printed(HOUSE / "README.md", tmp_path, slice(number, number + 1), machine)
     assert re.sub(r"[\d.]+", "", found) == re.sub(r"[\d.]+", "", shown)
     assert numbers_in(found) == pytest.approx(numbers_in(shown), abs=0.02)
 
@@ -69,28 +66,34 @@ def test_the_command_of_the_readme_prints_its_table(tmp_path):
 
 
 @pytest.mark.slow
-def test_one_round_learns_with_each_of_its_methods(tmp_path):
-    first, second, *moments = printed(HOUSE / "docs" / "one_round.md", tmp_path, slice(None)).splitlines()
+@manual.on_every_machine
+def test_one_round_learns_with_each_of_its_methods(machine, tmp_path):
+    first, second, *moments = printed(HOUSE / "docs" / "one_round.md", tmp_path, slice(None), machine).splitlines()
     assert float(re.search(r"accuracy\D*([\d.]+)", first)[1]) > 0.6
     assert numbers_in(second)[1] < 199_210 * 4 / 10 and [numbers_in(one)[0] for one in moments] == [5, 10]
     assert numbers_in(moments[-1])[1] > 0.6
 
 
 @pytest.mark.slow
-def test_a_model_and_arrays_of_ones_own_learn(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    assert run(HOUSE / "docs" / "your_model.md")["result"].final("fedavg") > 0.9
+@manual.on_every_machine
+def test_a_model_and_arrays_of_ones_own_learn(machine, tmp_path):
+    code = "\n".join([*manual.blocks(HOUSE / "docs" / "your_model.md"), "print(result.final('fedavg').item())"])
+    assert float(manual.printed(code, tmp_path, machine).split()[-1]) > 0.9
 
 
 @pytest.mark.slow
-def test_the_code_for_many_devices_learns_in_a_pipeline_and_on_a_ring(tmp_path):
-    *_, tested, loss = printed(HOUSE / "docs" / "many_devices.md", tmp_path, slice(None)).splitlines()
+@manual.on_every_machine
+def test_the_code_for_many_devices_learns_in_a_pipeline_and_on_a_ring(machine, tmp_path):
+    *_, tested, loss = printed(HOUSE / "docs" / "many_devices.md", tmp_path, slice(None), machine).splitlines()
     assert float(re.search(r"accuracy\D*([\d.]+)", tested)[1]) > 0.7 and float(loss) < 1.2
 
 
 @pytest.mark.slow
-def test_the_script_of_a_comparison_writes_figure_table_and_page(tmp_path):
-    assert "ours" in printed(HOUSE / "docs" / "compare.md", tmp_path)
+@manual.on_every_machine
+def test_the_script_of_a_comparison_writes_figure_table_and_page(machine, tmp_path):
+    code = manual.blocks(HOUSE / "docs" / "compare.md")[0]
+    code = code if machine == "cpu" else code.replace("rounds=100", "rounds=2")
+    assert "ours" in manual.printed(code, tmp_path, machine)
     assert (tmp_path / "accuracy.pdf").read_bytes().startswith(b"%PDF")
     assert all("SCAFFOLD" in (tmp_path / f"accuracy.{ending}").read_text("utf-8") for ending in ("tex", "html"))
 
@@ -104,6 +107,29 @@ def test_the_tuned_comparison_of_the_manual_passes_all_checks_before_training(tm
     )
     with pytest.raises(SystemExit, match="^9 cells$"):
         exec(first.partition("result = ")[0] + tuned, {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", manual.REHEARSED)
+def test_the_further_methods_of_the_guide_train_on_accelerators(machine, tmp_path):
+    """Commands of the page run `ours` and `fedtgp`, and pytorch/test_manual_code.py runs `turbosvm`."""
+    code = [block for block in manual.blocks(HOUSE / "docs" / "write_a_method.md") if "torch" not in block]
+    options = "'mlp:8', 'heart', rounds=2, seeds=1, clock='lognormal:1,1'"
+    code += ["from jfed import run", f"print(run.compare([semi_synchronous, fedau], {options}))"]
+    assert "fedau" in manual.printed("\n".join(code), tmp_path, machine)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", manual.REHEARSED)
+@pytest.mark.parametrize("name", sorted({path.stem for path in (HOUSE / "notebooks").glob("*.py")} - {"make"}))
+def test_a_notebook_runs_on_accelerators(name, machine, tmp_path):
+    """The website runs them on a CPU."""
+    code = (HOUSE / "notebooks" / f"{name}.py").read_text(encoding="utf-8")
+    if "import torch" in code:
+        pytest.importorskip("torch")
+    code = code.replace("distilbert/distilgpt2", str(tiny_models.FOLDER / "gpt2"))
+    code = code.replace("--model resnet20", "--model lenet5 --programs none")
+    assert manual.printed(code, tmp_path, machine)
 
 
 @pytest.mark.slow

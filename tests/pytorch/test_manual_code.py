@@ -1,9 +1,5 @@
 """The code and the commands of the manual that need PyTorch."""
 
-import os
-import subprocess
-import sys
-
 import jax
 import numpy as np
 import optax
@@ -75,25 +71,38 @@ def test_the_lines_on_modules_data_sets_and_operations_run():
 
 
 @pytest.mark.slow
-def test_the_module_of_the_manual_learns_in_a_pipeline(tmp_path):
+@manual.on_every_machine
+def test_the_module_of_the_manual_learns_in_a_pipeline(machine, tmp_path):
     (tmp_path / "net.py").write_text(code_of("your_model")[0])
     first = manual.blocks(manual.DOCS / "many_devices.md")[0]
     check = "import torch; x = torch.tensor(np.array(test['x'])).permute(0, 3, 1, 2)"
     check += "; print(np.mean(net(x).argmax(1).numpy() == np.array(test['y'])))"
-    (tmp_path / "script.py").write_text("\n".join([first, *code_of("many_devices"), check]))
-    env = os.environ | {"XLA_FLAGS": ""}
-    done = subprocess.run([sys.executable, "script.py"], cwd=tmp_path, env=env, capture_output=True, text=True)
-    assert done.returncode == 0 and float(done.stdout.split()[-1]) > 0.4, done.stderr
+    assert (
+        float(manual.printed("\n".join([first, *code_of("many_devices"), check]), tmp_path, machine).split()[-1]) > 0.4
+    )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("page", "line"), COMMANDS, ids=manual.names_of(COMMANDS))
-def test_the_command_runs_and_writes_its_table(page, line, tmp_path, monkeypatch):
+@pytest.mark.parametrize("machine", manual.REHEARSED)
+def test_the_ten_lines_and_pytorch_at_the_server_train_on_accelerators(machine, tmp_path):
+    net, *_, ten_lines = code_of("your_model")
+    datasets = "[torch.utils.data.TensorDataset(torch.rand(10, 1, 28, 28), torch.arange(10))] * 10"
+    first, *others = manual.blocks(manual.DOCS / "write_a_method.md")
+    turbosvm = next(block for block in others if "def turbosvm(" in block)
+    small = "lambda: nn.Sequential(collections.OrderedDict(head=nn.Linear(32, 2)))"
+    comparing = f"print(run.compare([turbosvm], {small}, 'heart', rounds=2, seeds=1))"
+    code = ["import collections, torch", net, f"datasets = {datasets}", ten_lines, first, turbosvm, comparing]
+    assert "turbosvm" in manual.printed("\n".join(code), tmp_path, machine)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("page", "line", "machine"), manual.rehearsed(COMMANDS))
+def test_the_command_runs_and_writes_its_table(page, line, machine, tmp_path, monkeypatch):
     for package in ("torchvision", "timm"):
         if f"{package}:" in line:
             pytest.importorskip(package)
     line = line.replace("pretrained=True", "pretrained=False")  # tests download nothing
-    manual.run(page, line, tmp_path, monkeypatch)
+    manual.run(page, line, tmp_path, monkeypatch, machine)
     assert list(tmp_path.glob("runs/*/table.tex"))
 
 
