@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _validate, messages
+from jfed import _machine, _sizes, _validate, messages
 
 Tree = Any
 """Any pytree of arrays."""
@@ -53,6 +53,8 @@ class Drawn:
       usual_clients: slots that are expected to hold a client.
       at_once: clients that the client map trains side by side.
       at_most: clients that can have a weight, if these are fewer than the slots; a secure sum then needs fewer bits.
+      typical_steps: local steps of clients from the smallest to the largest; like `usual_steps`, they only shape the
+        programs of accelerators.
     """
 
     why: str = ""
@@ -64,6 +66,7 @@ class Drawn:
     usual_clients: int = dataclasses.field(default=0, repr=False)
     at_once: int = dataclasses.field(default=0, repr=False)
     at_most: int = dataclasses.field(default=0, repr=False)
+    typical_steps: tuple[int, ...] = dataclasses.field(default=(), repr=False)
 
     def _compared(self) -> tuple[tuple[str, str, bool], int, int]:
         note = ("", "", False) if self.by_sampler else (self.why, self.cure, self.by_examples)
@@ -337,15 +340,19 @@ def make_cohort(
         steps=jnp.where(size > 0, steps(size), 0).astype(jnp.int32),
         weight=jnp.where(size > 0, jnp.asarray(weight, float), 0.0),
         examples=population.examples,
-        drawn=Drawn(usual_steps=_usual_steps(population.examples, n, size, steps)),
+        drawn=_with_usual_steps(population, size, steps),
     )
 
 
-def _usual_steps(examples: Tree, clients: int, size: jax.Array, steps: Callable) -> int:
-    """The local steps of a client of the mean size, which shapes tell even if sizes are traced; 0 on a CPU."""
-    rows = [np.shape(leaf)[0] for leaf in jax.tree.leaves(examples) if np.ndim(leaf)]
-    if not rows or not _machine.on_accelerator():
-        return 0
+def _with_usual_steps(population: Population, size: jax.Array, steps: Callable) -> Drawn:
+    """Notes the local steps of typical clients for an accelerator; `steps` gets only arrays like `size`."""
+    if not _machine.on_accelerator() or not _sizes.mean_size(population):
+        return Drawn()
+    sizes = np.append(_sizes.mean_size(population), _sizes.typical(population)).astype(size.dtype)
     with jax.ensure_compile_time_eval():
-        usual = steps(jnp.full(size.shape, max(rows[0] // clients, 1), size.dtype))
-    return int(np.max(np.asarray(usual))) if _validate.is_concrete(usual) else 0
+        each = [steps(jnp.asarray(np.full(size.shape, one))) for one in np.unique(sizes)]
+    if not _validate.is_concrete(each):
+        return Drawn()
+    by_size = dict(zip(np.unique(sizes), (int(np.max(np.asarray(x))) for x in each), strict=True))
+    usual, *typical = (by_size[one] for one in sizes)
+    return Drawn(usual_steps=usual, typical_steps=tuple(typical))

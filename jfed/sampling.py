@@ -8,7 +8,6 @@ equal. Wrappers of samplers, for stragglers and availability, are in `jfed.avail
 Notation: N clients in the population, C clients in a cohort, T rounds of a schedule.
 """
 
-import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -17,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate, shuffle
+from jfed import _origins, _sizes, _validate, shuffle
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 _MANY = 2**11  # clients; for fewer, a permutation of all is as fast
@@ -202,7 +201,7 @@ def _seldom_exceeded(rate: float, clients: int) -> int:
 
 def _noted(cohort: Cohort, drawn: Drawn) -> Cohort:
     """The cohort with a note of how it was drawn."""
-    return cohort._replace(drawn=dataclasses.replace(drawn, usual_steps=cohort.drawn.usual_steps))
+    return cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
 
 
 def _independent(sampler: Sampler, rate: float, capacity: int | None = None) -> Sampler:

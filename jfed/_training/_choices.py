@@ -1,7 +1,7 @@
 """How the clients of a model train fastest on a kind of accelerator, as `jfed check` has timed it.
 
 A machine keeps the winners in its cache. They change the last bits of a result, so a run copies them to its folder when
-it begins, and resumes with that copy.
+it begins, with the spread of its clients' sizes, and resumes with that copy.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _marks, messages
+from jfed import _machine, _marks, _sizes, messages
 from jfed._storage import _files, _formats
 from jfed.core import ClientWork, Shared, Tree
 
@@ -32,12 +32,11 @@ class Choice(NamedTuple):
     width: int | None = None  # the most clients that train at once
     convolutions: str | None = None  # one of `CONVOLUTIONS`
     in_place_of: int = 1  # the default width when it was timed
+    in_lanes: bool = False  # whether these clients train in lanes, and not in waves
 
-    def narrowed(self, usual: int) -> int:
-        """The width in place of a default one. A much wider wave was not timed, and may well be faster."""
-        if self.width is None or not self.width < usual <= 2 * self.in_place_of:
-            return usual
-        return self.width
+    def replaces(self, usual: int) -> bool:
+        """Whether its width holds in place of a default one. A much wider wave was not timed, and may be faster."""
+        return self.width is not None and (self.width < usual <= 2 * self.in_place_of or usual == self.in_place_of)
 
 
 Choices = tuple[Choice, ...]
@@ -96,11 +95,26 @@ def of_folder(folder: Path) -> Choices:
     return _read(folder / FILE) if _machine.on_accelerator() and (folder / FILE).exists() else ()
 
 
-def record(folder: Path, choices: Choices) -> None:
+def spread_of_folder(folder: Path) -> _sizes.Spread | None:
+    """The sizes of clients for which a run was compiled when it began; None if it has not noted them."""
+    if not _machine.on_accelerator() or not (folder / FILE).exists():
+        return None
+    _read(folder / FILE)
+    stored = _files.read_json(folder / FILE).get("sizes")
+    return None if stored is None else _sizes.Spread(tuple(stored["relative"]), stored["mean"])
+
+
+def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None) -> None:
     """Writes choices to a folder in place of any earlier ones."""
-    if choices or (_machine.on_accelerator() and (folder / FILE).exists()):
-        content = {"format": _formats.CHOICES, "choices": [choice._asdict() for choice in choices]}
+    if choices or spread or (_machine.on_accelerator() and (folder / FILE).exists()):
+        content = {"format": _formats.CHOICES, "choices": list(map(_fields, choices))}
+        content |= {} if spread is None else {"sizes": spread._asdict()}
         _files.write(folder / FILE, json.dumps(content, indent=1) + "\n")
+
+
+def _fields(choice: Choice) -> dict[str, Any]:
+    """Versions that know only waves can read the choice of one."""
+    return {name: x for name, x in choice._asdict().items() if name != "in_lanes" or x}
 
 
 def remember(winner: Choice) -> Path:
@@ -129,13 +143,20 @@ def _of_machine() -> Choices:
 def _read(path: Path) -> Choices:
     _formats.check_file(path, _formats.CHOICES)
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        choices = tuple(Choice(**fields) for fields in _files.read_json(path)["choices"])
-        if all(map(_is_valid, choices)):
+        content = _files.read_json(path)
+        choices = tuple(Choice(**fields) for fields in content["choices"])
+        if all(map(_is_valid, choices)) and ("sizes" not in content or _is_spread(**content["sizes"])):
             return choices
     raise ValueError(f"{path} is damaged. Delete it; the last bits of results may then change.")
 
 
 def _is_valid(choice: Any) -> bool:
     has_width = choice.width is None or (type(choice.width) is int and choice.width > 0)
+    has_width &= type(choice.in_lanes) is bool
     has_names = isinstance(choice.device, str) and isinstance(choice.job, str)
     return has_names and has_width and type(choice.in_place_of) is int and choice.convolutions in (None, *CONVOLUTIONS)
+
+
+def _is_spread(relative: Any, mean: Any) -> bool:
+    has_sizes = len(relative) == len(_sizes.SHARES) and all(0 <= x < 2**31 for x in relative)
+    return has_sizes and type(mean) is int and 0 <= mean < 2**31

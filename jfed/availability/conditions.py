@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate
+from jfed import _origins, _sizes, _validate
 from jfed._training import _keys
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
@@ -60,7 +60,8 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
         lowest, ids = jax.lax.top_k(jnp.where(ready, -jax.random.uniform(choice_key, (n,)), -2.0), cohort_size)
         cohort = make_cohort(population, jnp.where(lowest > -2.0, ids, n), steps=steps)
         why = "available(...): a client without examples leaves its place to another"
-        return cohort._replace(drawn=Drawn(why, "wrap sampling.poisson in availability.dropout", by_sampler=True))
+        drawn = Drawn(why, "wrap sampling.poisson in availability.dropout", by_sampler=True)
+        return cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
 
     return sample
 

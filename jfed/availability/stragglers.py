@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _validate
+from jfed import _marks, _origins, _sizes, _validate
 from jfed._training import _declaration, _exchanges, _keys, _undeclared
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Traffic, Tree
@@ -196,7 +196,8 @@ def _stragglers(where: str, key: jax.Array, cohort: Cohort, fraction: float) -> 
     late = here & (jnp.cumsum(first) <= count - staying)
     if not (_validate.is_concrete(fraction) and fraction in (0, 1)):
         why = f"{where}(...): the number of clients decides which of them are late"
-        cohort = cohort._replace(drawn=Drawn(why, "take availability.dropout or distributed_steps", by_sampler=True))
+        drawn = Drawn(why, "take availability.dropout or distributed_steps", by_sampler=True)
+        cohort = cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
     return cohort, jnp.zeros_like(late).at[order].set(late), work_key
 
 

@@ -1,20 +1,18 @@
 """What client maps do differently on accelerators: how many clients train at once, and how local steps are looped.
 
-The default client map, `lanes("auto")` and the evaluation of clients take waves. Clients may take a third of the memory
-that examples and models leave, or an eighth if they have states. The waves of a Poisson sampler are planned for its
-usual cohort, not for its capacity. A TPU keeps the training states of a wave within 64 MB, unless that of one client
-exceeds 16 MB.
+The default client map, `lanes("auto")` and the evaluation of clients take the waves or the lanes with the shortest
+modelled time (`_modelled_time`) that fit the memory. Clients may take a third of the memory that examples and models
+leave, or an eighth if they have states. A Poisson sampler counts with its usual cohort, and not with its capacity. A
+TPU keeps the training states of a wave within 64 MB, unless that of one client exceeds 16 MB.
 
-A GPU runs local steps in blocks of up to 16, so that the host waits once for each block. Steps that all clients of a
-wave take have no mask, if their training states have 4 MB or more; from 100 MB on, the other steps run singly. A step
-of 5000 operations or more is compiled only once, as a single step with a mask.
+The local step is compiled once. In a wave it has a mask, and a GPU runs short steps in blocks, so that the host waits
+once for each block.
 """
 
 import dataclasses
 import math
 import sys
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -22,19 +20,14 @@ import numpy as np
 from jax import lax
 
 from jfed import _machine, _validate, tree
-from jfed._jax import bodies, unread
+from jfed._jax import unread
 from jfed._programs import _memory
+from jfed.clients import _modelled_time
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
-TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
 _SHARE = 1 / 3  # of the memory beside examples and models, for the clients that train
 _SHARE_BESIDE_STATES = 1 / 8  # the states of all clients may take half, and a round copies those of its cohort
-_BUSY = 1 / 8  # of the memory: a wave of this size is taken to keep the device busy
 _ON_CHIP = 64e6  # bytes of training state that the compiler for TPU v5e keeps in fast memory
-_BLOCKS = range(5, 17)  # local steps for which the host waits once; longer blocks leave more single steps over
-LARGE_WAVE = 100e6  # bytes of training state beside whose step an A100's launches and waits hardly count
-_WORTH_UNMASKING = 4e6  # bytes of training state whose mask takes longer than a few launches
-_LONG_STEP = 5000  # operations of a step that is not worth compiling again to save a wait or a mask
 
 
 def usual_count(clients: Cohort) -> int:
@@ -43,10 +36,11 @@ def usual_count(clients: Cohort) -> int:
     return min(clients.drawn.usual_clients or slots, slots) if _machine.on_accelerator() else slots
 
 
-def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int:
-    """The number of clients to train at once, each with `held` bytes of training state: all, or a power of two.
+def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int, runs: int = 1) -> int:
+    """The most clients that can train at once, each with `held` bytes of training state: all, or a power of two.
 
     It depends on shapes and on the device's total memory, never on the free one, so a resumed run has the same bits.
+    Several `runs` in a `vmap` share that memory.
     """
     count = usual_count(clients)
     if count == 1:
@@ -60,11 +54,9 @@ def width_for(work: ClientWork, shared: Tree, clients: Cohort, held: int) -> int
         return 1
     memory = _machine.device_memory()
     share = _SHARE_BESIDE_STATES if tree.nbytes(clients.state) else _SHARE
-    # On a busy device a wider wave only makes more clients wait for its longest.
-    useful = 2 ** math.ceil(math.log2(max(16, _BUSY * memory / each, count / TURNS)))
+    most = max(int(share * (memory / runs - common) / each), 1)
     if jax.default_backend() == "tpu" and 4 * held <= _ON_CHIP:
-        useful = min(useful, 4 ** int(math.log(_ON_CHIP / max(held, 1), 4)))
-    most = max(int(min(share * (memory - common) / each, useful)), 1)
+        most = min(most, 4 ** int(math.log(_ON_CHIP / max(held, 1), 4)))
     return count if count <= most else 2 ** (most.bit_length() - 1)
 
 
@@ -96,45 +88,44 @@ def at_once(clients: Cohort, count: int) -> Cohort:
     return clients._replace(drawn=dataclasses.replace(clients.drawn, at_once=count))
 
 
-def repeat(steps: jax.Array | int, step: Callable, carry: Tree, clients: Cohort, first: jax.Array | int = 0) -> Tree:
-    """`lax.fori_loop(first, steps, step, carry)`; a GPU runs blocks of known length, and then the steps left over."""
-    if not _machine.host_runs_loops() or _validate.is_concrete(steps):
-        return lax.fori_loop(first, steps, step, carry)
-    step = jax.jit(step)  # traced once for all its uses
-    length, done = _block_length(clients.drawn.usual_steps), jnp.zeros_like(steps) + first
-    if length > 1 and tree.nbytes(carry) < LARGE_WAVE and _is_short(step, done, carry):
-        done, carry = _in_blocks(done, steps, step, carry, length)
-    with jax.named_scope("single_steps"):
-        return lax.fori_loop(done, steps, step, carry)
-
-
-def steps_of_wave(step: Callable, carry: Tree, clients: Cohort) -> Tree:
+def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) -> Tree:
     """Calls `step(t, carry)` until the longest client is done, and keeps the carries of those that are done.
 
-    On an accelerator, the steps that all present clients take need no mask. One would keep the update out of the
-    product that makes the gradient, and so double the bytes that a step moves.
+    Args:
+      step: of all clients.
+      carry: leaves [L, ...], or those of a single client.
+      clients: L of them, or that one.
+      first: the steps that they have taken.
+
+    Returns:
+      The carry.
     """
-    step = jax.jit(step) if _machine.on_accelerator() else step  # traced once for all its uses
+    step = jax.jit(step) if _machine.on_accelerator() else step  # traced once, also for its cost
 
     def masked(t: jax.Array, carry: Tree) -> Tree:
         return tree.select(t < clients.steps, step(t, carry), carry)
 
-    def unmasked(t: jax.Array, carry: Tree) -> Tree:
-        # A constant mask costs nothing, and promotes dtypes as the other does.
-        return tree.select(jnp.asarray(True), step(t, carry), carry)
-
     if not _machine.on_accelerator():
-        return lax.fori_loop(0, jnp.max(clients.steps, initial=0), masked, carry)
+        return lax.fori_loop(first, jnp.max(clients.steps, initial=0), masked, carry)
     if _validate.is_concrete(clients.steps):
-        steps = np.asarray(clients.steps)
-        return lax.fori_loop(0, int(steps.max(initial=0)), masked if len(set(steps)) > 1 else unmasked, carry)
-    longest = jnp.max(clients.steps, initial=0)
-    common, done = jnp.min(jnp.where(_is_present(clients), clients.steps, longest)), jnp.zeros_like(longest)
-    if tree.nbytes(carry) >= _WORTH_UNMASKING and _is_short(unmasked, done, carry):
-        length = _block_length(clients.drawn.usual_steps) if _machine.host_runs_loops() else 1
-        with jax.named_scope("unmasked"):
-            done, carry = _in_blocks(done, common, unmasked, carry, length)
-    return repeat(longest, masked, carry, clients, done)
+        return lax.fori_loop(first, int(np.max(clients.steps, initial=0)), masked, carry)
+    length, longest = _block_length(step, carry, clients), longest_of(clients.steps)
+    if length == 1:
+        return lax.fori_loop(first, longest, masked if np.ndim(clients.steps) else step, carry)
+
+    def block(number: jax.Array, carry: Tree) -> Tree:
+        return lax.fori_loop(0, length, lambda i, carry: masked(first + number * length + i, carry), carry)
+
+    return lax.fori_loop(0, -(-(longest - first) // length), block, carry)
+
+
+@jax.custom_batching.custom_vmap
+def longest_of(steps: jax.Array) -> jax.Array:
+    """The most steps of any client, also over the runs of an outer `vmap`, whose loop then needs no second mask."""
+    return jnp.max(steps, initial=0)
+
+
+longest_of.def_vmap(lambda size, is_mapped, steps: (longest_of(steps), False))
 
 
 def read_anew(shared: Tree) -> Tree:
@@ -154,27 +145,9 @@ def _is_present(clients: Cohort) -> jax.Array:
     return (clients.steps > 0) | (clients.weight != 0)
 
 
-def _is_short(step: Callable, t: jax.Array, carry: Tree) -> bool:
-    return len(bodies.equations(jax.make_jaxpr(step)(t, carry).jaxpr)) < _LONG_STEP
-
-
-def _in_blocks(first: jax.Array, steps: Any, step: Callable, carry: Tree, length: int) -> tuple[jax.Array, Tree]:
-    """Runs the whole blocks between two steps; returns the step after them, and the carry."""
-    blocks = jnp.maximum(steps - first, 0) // length
-
-    def block(number: jax.Array, carry: Tree) -> Tree:
-        return lax.fori_loop(0, length, lambda i, carry: step(first + number * length + i, carry), carry)
-
-    with jax.named_scope(f"blocks_of_{length}"):
-        return first + blocks * length, lax.fori_loop(0, blocks, block, carry)
-
-
-def _block_length(usual: int) -> int:
-    """A length that leaves no step of a usual client over, if there is one.
-
-    >>> [_block_length(usual) for usual in (0, 1, 5, 60, 17)]
-    [8, 1, 5, 15, 8]
-    """
-    if 0 < usual < _BLOCKS.start:
-        return usual
-    return max((length for length in _BLOCKS if usual and usual % length == 0), default=8)
+def _block_length(step: Callable, carry: Tree, clients: Cohort) -> int:
+    if not _machine.host_runs_loops():
+        return 1
+    cost = _modelled_time.Cost(lambda _, t, carry: step(t, carry), (), jnp.zeros((), clients.steps.dtype), carry)
+    longest = _modelled_time.typical_cohorts(clients, np.size(clients.steps))[:, 0]
+    return _modelled_time.block_length(longest.tolist(), cost.seconds(1))

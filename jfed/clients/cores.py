@@ -11,10 +11,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _origins, _validate, messages, tree
+from jfed import _machine, _origins, _validate, messages, tree
 from jfed._cpu import _cores
 from jfed._distributed import _processes
-from jfed.clients.lanes import lanes, suitable, waves
+from jfed.clients.lanes import lanes, map_of, schedules, suitable
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
@@ -76,20 +76,21 @@ def by_default() -> ClientMap:
     | several CPU devices, cohorts of tiny models on a CPU | `lanes(16)` |
     | one CPU device | `on_cores(lanes(width), cores)`, with one lane except for small models |
     | one core, or several processes on CPUs | `lanes(width)` |
-    | accelerators | `waves(width)`, by the model, the cohort and the device's total memory |
+    | accelerators | `waves(width)` or `lanes(width)`, by the model, the clients' sizes and the device |
 
     It prints the last three once to stderr. Give that as `client_map` to get the same bits on another machine. If
     it uses one of several accelerators, it also prints how to use all.
     """
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
-        usable = _processes.cores() if _processes.count() == 1 else 1
-        cores, width = suitable(work, shared, clients, usable)
-        if cores == 0:
-            _say(f"clients.waves({width})")
+        if _machine.on_accelerator():
+            schedule = schedules(work, shared, clients)[0]
+            _say(f"clients.{schedule}")
             if jax.local_device_count() > 1 and clients.ids.shape[0] > 1 and not _is_on_a_mesh((shared, clients)):
                 _say_how_to_use(_processes.device_count())
-            return waves(width)(work, shared, clients)
+            return map_of(schedule)(work, shared, clients)
+        usable = _processes.cores() if _processes.count() == 1 else 1
+        cores, width = suitable(work, shared, clients, usable)
         if jax.local_device_count() > 1:
             cores, width = 1, 16
         client_map = lanes(width) if cores == 1 else on_cores(lanes(width), cores)

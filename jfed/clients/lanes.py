@@ -7,7 +7,6 @@ Notation: C clients in the cohort, L lanes.
 """
 
 import functools
-import math
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -19,11 +18,13 @@ from jfed import _machine, _origins, _validate, tree
 from jfed._distributed import _varying
 from jfed._jax import compatibility
 from jfed._training import _choices
-from jfed.clients import _accelerators, _shared_weights
-from jfed.clients._accelerators import TURNS, repeat
+from jfed.clients import _accelerators, _modelled_time, _shared_weights
+from jfed.clients._modelled_time import Schedule
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 
 WIDTHS = (1, 4, 16, 64)
+TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
+_CLEARLY = 0.85  # of the modelled time; runs in a `vmap` take longer to compile
 _SMALL = 250_000  # bytes of training state of a whole cohort that one core trains as fast as several
 _CACHE = 200_000  # bytes of training state in all lanes of a core; more do not stay in its cache
 
@@ -42,7 +43,8 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     Reverse-mode differentiation through it is not defined; use `vectorised(max_steps=...)`.
 
     More lanes, L = `width`, keep an accelerator busier and need more memory; on a CPU one for each core (`on_cores`) is
-    usually best. "auto" takes as many as fit a core's cache, and on an accelerator `waves` that fit its memory.
+    usually best. "auto" takes as many as fit a core's cache, and on an accelerator the lanes or `waves` with the
+    shortest modelled time for the model and the clients' sizes.
     `jfed.clients.explain` measures what each width costs.
     """
     if width != "auto":
@@ -51,13 +53,18 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
         if retypes and compatibility.checks_types():
             return _varying.on_each_device("lanes", lanes(width), work, shared, clients, False)
+        if width == "auto" and _machine.on_accelerator():
+            return map_of(schedules(work, shared, clients)[0])(work, shared, clients)
+        if (way := _choices.of_job(work, shared).convolutions) != _choices.convolutions.value:
+            with _choices.convolutions(way):
+                return lanes(width)(work, shared, clients, retypes)
         count = clients.ids.shape[0]
         lane_count = min(suitable(work, shared, clients, 1)[1] if width == "auto" else width, count)
-        if lane_count == 1 or (width == "auto" and _machine.on_accelerator()):
+        if lane_count == 1:
             return waves(lane_count)(work, shared, clients)
         clients = _accelerators.at_once(clients, lane_count)
         step = jax.vmap(work.step, (None, 0, 0, 0))
-        some = max(lane_count // 4, 1)  # lanes that turn over at once
+        some = _modelled_time.exchanged(lane_count)
         start = over_lanes(work.start, (None, 0), some)
         finish = over_lanes(work.finish, (None, 0, 0), some)
         row_at, _ = _queue(clients)
@@ -80,7 +87,7 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
             if _machine.host_runs_loops():
                 left = jnp.where(row < count, client.steps - t, 0)
                 fewest = jnp.min(jnp.where(row < count, left, jnp.max(left)))
-                carry = repeat(fewest, lambda i, carry: step(shared, client, carry, t + i), carry, clients)
+                carry = lax.fori_loop(0, fewest, lambda i, carry: step(shared, client, carry, t + i), carry)
                 return done(t + fewest), carry, t + fewest
 
             # Under an outer `vmap`, cohorts without a client left wait for the others.
@@ -137,10 +144,9 @@ def waves(width: int) -> ClientMap:
       * A client of the mean size feeds a P x Q matrix at most P Q / (P + Q) rows in a round, such matrices are two
         thirds of its training state, and the wave has at least 300 MB of training states.
 
-    A compressor or an aggregator gets each update formed at the end. Factors have room for the steps of a client of the
-    mean size, and up to a quarter more. Longer clients train afterwards, with a model each. A streamed run has another
-    mean size, and so may differ in the last bits. A CPU keeps a model for each client, since its caches hold one, and
-    factors take longer to compile.
+    A compressor or an aggregator gets each update formed at the end. All clients begin with room for the factors of a
+    client of the mean size. Longer ones go on in narrower waves with more room, and then with a model each.
+    A CPU keeps a model for each client, since its caches hold one, and factors take longer to compile.
     """
     _validate.at_least_one("waves", "width", width, "a good start is 64")
 
@@ -152,10 +158,10 @@ def waves(width: int) -> ClientMap:
 
     def trained(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
-        at_once = _evened(_accelerators.usual_count(clients), width)
+        at_once = _modelled_time.evened(_accelerators.usual_count(clients), width)
         plan = _shared_weights.planned(work, shared, _accelerators.at_once(clients, at_once), at_once)
         if plan is not None:
-            return _on_shared_weights(plan, work, shared, clients, at_once)
+            return _on_shared_weights(plan, work, shared, clients)
         if at_once == count > 1 and _machine.on_accelerator():  # a single wave needs no queue and no loop
             return vectorised()(work, shared, clients)
         train = functools.partial(_alone if at_once == 1 else vectorised(), work, shared)
@@ -165,14 +171,11 @@ def waves(width: int) -> ClientMap:
     return map_fn
 
 
-def _evened(count: int, width: int) -> int:
-    """The least width that needs no further wave, so that the last wave is nearly full too."""
-    return -(-count // -(-count // width))
-
-
 def _in_waves(train: Callable, clients: Cohort, width: int, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
     """Puts the results of the present clients into `sums`; `train` gets `width` of them, or one without an axis."""
     row_at, waiting = _queue(clients)
+    if width > 1 and _machine.on_accelerator():  # a further wave of absent clients adds nothing
+        waiting = _accelerators.longest_of(waiting)
 
     def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
         row = row_at(number if width == 1 else number * width + jnp.arange(width))
@@ -185,8 +188,14 @@ def _in_waves(train: Callable, clients: Cohort, width: int, sums: tuple[Tree, Tr
 
 def _alone(work: ClientWork, shared: Tree, client: Cohort) -> tuple[Tree, Tree]:
     """Trains one client without a client axis or a mask, for which XLA would copy the carry in every step."""
-    carry = repeat(client.steps, lambda t, c: work.step(shared, client, c, t), work.start(shared, client), client)
-    return work.finish(shared, client, carry)
+    carry = work.start(shared, client)
+
+    def step(t: jax.Array, carry: Tree) -> Tree:
+        return work.step(shared, client, carry, t)
+
+    if _machine.host_runs_loops():
+        return work.finish(shared, client, _accelerators.steps_of_wave(step, carry, client))
+    return work.finish(shared, client, lax.fori_loop(0, client.steps, step, carry))
 
 
 def _only(mask: jax.Array, clients: Cohort) -> Cohort:
@@ -195,19 +204,43 @@ def _only(mask: jax.Array, clients: Cohort) -> Cohort:
 
 
 def _on_shared_weights(
-    plan: _shared_weights.Plan, work: ClientWork, shared: Tree, clients: Cohort, width: int
+    plan: _shared_weights.Plan, work: ClientWork, shared: Tree, clients: Cohort
 ) -> tuple[Tree, Tree]:
-    """Trains the clients whose factors have room by a plan, and then the longer ones with a model each."""
-    count, is_short = clients.ids.shape[0], clients.steps <= plan.steps
-    train, short = functools.partial(_shared_weights.wave, plan), _only(is_short, clients)
-    if width == count:
-        sums = train(short)
-    else:
-        sums = _in_waves(train, short, width, (tree.zeros(plan.results[0], (count,)), tree.zeros(plan.results[1])))
-    # They are few and unequal, so a wide wave would mostly compute masked steps.
-    narrow = min(width, max(2, math.ceil(_accelerators.LARGE_WAVE / tree.nbytes(plan.start.out_avals))))
-    with jax.named_scope("long_clients"):
-        return _in_waves(functools.partial(vectorised(), work, shared), _only(~is_short, clients), narrow, sums)
+    """Trains all clients through the first stage of a plan, those that are left through the next, and so on."""
+
+    def continued(number: int, clients: Cohort, state: Tree) -> tuple[Tree, Tree]:
+        first = plan.stages[number - 1].steps if number else 0
+        if number == len(plan.stages):
+            return _to_end(work, shared, clients, _shared_weights.formed(plan, state), first)
+        stage = plan.stages[number]
+        state, is_left = _shared_weights.trained(plan, clients, state, first, stage.steps), clients.steps > stage.steps
+        sums = _shared_weights.finished(plan, _only(~is_left, clients), state)
+        left = _only(is_left, clients)._replace(state=(clients.state, state))
+        return _in_waves(functools.partial(resumed, number + 1), left, stage.left, sums)
+
+    def resumed(number: int, clients: Cohort) -> tuple[Tree, Tree]:
+        own, state = clients.state
+        return continued(number, clients._replace(state=own), state)
+
+    def train(clients: Cohort) -> tuple[Tree, Tree]:
+        return continued(0, clients, _shared_weights.started(plan, clients))
+
+    count = clients.ids.shape[0]
+    if plan.width == count:
+        return train(clients)
+    return _in_waves(train, clients, plan.width, (tree.zeros(plan.results[0], (count,)), tree.zeros(plan.results[1])))
+
+
+def _to_end(work: ClientWork, shared: Tree, clients: Cohort, carry: Tree, first: int = 0) -> tuple[Tree, Tree]:
+    """Trains a wave whose clients have taken some steps, and finishes it."""
+    step = jax.vmap(work.step, (None, 0, 0, None))
+    carry = _accelerators.steps_of_wave(lambda t, carry: step(shared, clients, carry, t), carry, clients, first)
+    return _finished(work, _accelerators.read_anew(shared), clients, carry)
+
+
+def _finished(work: ClientWork, shared: Tree, clients: Cohort, carry: Tree) -> tuple[Tree, Tree]:
+    kept, added = _accelerators.of_present(clients, jax.vmap(work.finish, (None, 0, 0))(shared, clients, carry))
+    return kept, tree.total(added)
 
 
 def _queue(clients: Cohort) -> tuple[Callable[[jax.Array], jax.Array], jax.Array]:
@@ -247,19 +280,15 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
                 )
         clients = _accelerators.at_once(clients, clients.ids.shape[0])
         carry = jax.vmap(work.start, (None, 0))(shared, clients)
+        if max_steps is None:
+            return _to_end(work, shared, clients, carry)
         step = jax.vmap(work.step, (None, 0, 0, None))
 
         def advance(t, carry):
             return tree.select(t < clients.steps, step(shared, clients, carry, t), carry)
 
-        if max_steps is None:
-            carry = _accelerators.steps_of_wave(lambda t, carry: step(shared, clients, carry, t), carry, clients)
-            shared = _accelerators.read_anew(shared)
-        else:
-            carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
-        results = jax.vmap(work.finish, (None, 0, 0))(shared, clients, carry)
-        kept, added = _accelerators.of_present(clients, results)
-        return kept, tree.total(added)
+        carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
+        return _finished(work, shared, clients, carry)
 
     return map_fn
 
@@ -283,20 +312,56 @@ def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
 def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tuple[int, int]:
     """The number of CPU cores, at most `cores`, and of lanes on each that suit a cohort; only shapes matter.
 
-    Tiny models take 1 and 16. Accelerators take no core, and as many lanes as fit their memory, unless `jfed check` has
-    timed fewer to be faster.
+    Tiny models take 1 and 16. Accelerators take no core, and the width of the first of `schedules`.
     """
-    count = clients.ids.shape[0]
+    if _machine.on_accelerator():
+        return 0, schedules(work, shared, clients)[0].width
+    count, held = clients.ids.shape[0], _held(work, shared, clients)
+    if held * count < _SMALL:
+        return 1, 16
+    return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))
+
+
+def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]:
+    """The client maps that fit an accelerator, by their modelled time; a winner of `jfed check` comes first."""
+    choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
+    with _choices.convolutions(choice.convolutions):
+        most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))
+        if most == 1:
+            return [Schedule(1)]
+        at_most = _accelerators.at_once(clients, most)
+        ranked = list(_modelled_time.Round(work, shared, at_most, count).ranked(most))
+        if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:
+            ranked.insert(0, Schedule(_modelled_time.evened(count, most)))
+    if choice.width is not None and choice.width <= most and choice.replaces(ranked[0].width):
+        ranked.insert(0, Schedule(choice.width, choice.in_lanes))
+    return list(dict.fromkeys(ranked))
+
+
+def wave_for_runs(work: ClientWork, shared: Tree, clients: Cohort, runs: int) -> int | None:
+    """The width of waves by which some runs in a `vmap` take clearly less modelled time than one after another."""
+    count, held = _accelerators.usual_count(clients), _held(work, shared, clients)
+    most = _accelerators.width_for(work, shared, clients, held, runs)
+    at_most = _accelerators.at_once(clients, most)
+    if runs * most * held > _machine.device_memory() / 8:  # they may not have room even for a client each
+        return None
+    if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:
+        return None
+    model = _modelled_time.Round(work, shared, at_most, count)
+    alone = min(model.ranked(most).values())
+    schedule, together = next(iter(model.ranked(most, runs).items()))
+    return schedule.width if together < _CLEARLY * runs * alone else None
+
+
+def map_of(schedule: Schedule) -> ClientMap:
+    """The client map that a schedule names."""
+    return lanes(schedule.width) if schedule.in_lanes else waves(schedule.width)
+
+
+def _held(work: ClientWork, shared: Tree, clients: Cohort) -> int:
+    """The bytes of a client's training state."""
     one = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
     # A work that only computes a gradient carries nothing, but reads the model.
     model = shared.params if isinstance(shared, Shared) else ()
     carry = jax.eval_shape(work.start, shared, one)
-    held = max(tree.nbytes(x) for x in (carry, model, one.state))
-    if _machine.on_accelerator():
-        choice = _choices.of_job(work, shared)
-        with _choices.convolutions(choice.convolutions):
-            fitting = _accelerators.width_for(work, shared, clients, held)
-        return 0, choice.narrowed(fitting)
-    if held * count < _SMALL:
-        return 1, 16
-    return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))
+    return max(tree.nbytes(x) for x in (carry, model, one.state))

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cpu, _machine, _validate
+from jfed.clients._modelled_time import ends_in_lanes
 from jfed.clients.lanes import WIDTHS, lanes, over_lanes, suitable
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
@@ -28,10 +29,8 @@ def in_use(steps: np.ndarray, width: int) -> float:
     >>> in_use(np.array([4, 2, 2]), 2)
     1.0
     """
-    free = np.zeros(min(width, len(steps)), np.int64)  # when each lane falls free
-    for client_steps in np.sort(steps)[::-1]:
-        free[np.argmin(free)] += client_steps
-    return float(steps.sum() / max(free.max() * len(free), 1))
+    width = min(width, len(steps))
+    return float(steps.sum() / max(max(ends_in_lanes(np.asarray(steps), width)) * width, 1))
 
 
 class Explanation(NamedTuple):

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _sizes, _validate, tree
 from jfed._training._declaration import wrapped
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Sampler, Tree
@@ -185,7 +185,8 @@ def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None,
         asks = jnp.where(bidding, _of(cohort, bids, jnp.inf), jnp.inf)
         bought = auction(asks, cohort.size.astype(float) if values is None else _of(cohort, values, 0.0))
         chosen = bought.chosen[first]
-        return only(cohort, chosen)._replace(size=jnp.where(chosen, cohort.size, 0), drawn=drawn), bought.payments
+        size, noted = jnp.where(chosen, cohort.size, 0), _sizes.kept(drawn, cohort.drawn)
+        return only(cohort, chosen)._replace(size=size, drawn=noted), bought.payments
 
     return buy
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from jfed import _offload, _validate, mesh, tree
+from jfed import _offload, _sizes, _validate, mesh, tree
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit, _varying
 from jfed._jax import compatibility
@@ -100,9 +100,10 @@ def scan_rounds(
     state = unshared(state, (population, key, start, examples)) if donate else state
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
-        state, log, evaluation, _ = program(
-            algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples
-        )
+        with _sizes.using(_sizes.of_run(population)):
+            state, log, evaluation, _ = program(
+                algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples
+            )
     finally:
         _validate.EXAMPLES.reset(before)
     if _declaration.of(algorithm).needs_all:
@@ -323,6 +324,7 @@ def iterate(
     """
     start = check_run("iterate", key, rounds, start, every)
     _validate.parts("iterate", algorithm=algorithm, sampler=sampler)
+    spread = _sizes.of_run(population)
 
     def moments(now: Tree):  # an argument, so that the first state is freed
         # Without `onto`, the first round's result, on the mesh and strongly typed, would need a second program.
@@ -332,9 +334,10 @@ def iterate(
             stretch = min(every - done % every, rounds - done)
             before = _validate.EXAMPLES.set(getattr(population, "examples", None))
             try:
-                now, metrics, _, end = program(
-                    algorithm, sampler, None, None, stretch, stretch, population, now, key, done, ()
-                )
+                with _sizes.using(spread):
+                    now, metrics, _, end = program(
+                        algorithm, sampler, None, None, stretch, stretch, population, now, key, done, ()
+                    )
             finally:
                 _validate.EXAMPLES.reset(before)
             done += stretch
@@ -369,7 +372,8 @@ def prepare(
       donate: as in `iterate`.
     """
     program = _scan_in_place if donate else _scan
-    program.prepare(None, algorithm, sampler, None, None, rounds, rounds, population, state, key, 0, ())
+    with _sizes.using(_sizes.of_run(population)):
+        program.prepare(None, algorithm, sampler, None, None, rounds, rounds, population, state, key, 0, ())
 
 
 def watching_absence(moments: Iterator[Moment], algorithm: Algorithm, clients: Any, rounds: int) -> Iterator[Moment]:

@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _marks, _offload, _validate
+from jfed import _machine, _marks, _offload, _sizes, _validate
 from jfed._cpu import _cores
 from jfed._storage import _snapshots
 from jfed._training import _keys
@@ -111,7 +111,12 @@ def stream(
     devices = 1 if mesh is None else devices_along("stream", mesh, axis)
     # The host draws: on an accelerator, the draw would wait for the round in flight.
     known = jax.device_put((source.size, np.asarray(jax.random.key_data(key))), _machine.cpu())
-    draw = functools.partial(_draw, sampler, jax.random.key_impl(key), *known)
+    spread, impl = _sizes.of_run(source), jax.random.key_impl(key)
+
+    def draw(t: jax.Array) -> Cohort:
+        with _sizes.using(spread):
+            return _draw(sampler, impl, *known, t)
+
     try:
         cohort_size = jax.eval_shape(draw, np.int32(0)).ids.shape[0]
     except (IndexError, AttributeError, TypeError) as error:

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _sizes, _validate, tree
 from jfed._cpu import _cores
 from jfed._training import _declaration, _exchanges, _keys, _undeclared
 from jfed._training._summands import protection_of
@@ -141,7 +141,7 @@ def clocked(
         drawn = dataclasses.replace(drawn, at_most=first)
 
     def round_fn(state: ClockedState, cohort: Cohort, key: jax.Array) -> tuple[ClockedState, dict]:
-        cohort = cohort if drawn is None else cohort._replace(drawn=drawn)
+        cohort = cohort if drawn is None else cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
         key = _keys.portable(key)
         # Only the bytes of this first call are read, so its training is left out of the compiled program.
         predicted = algorithm.round(state.method, cohort, key)[1]

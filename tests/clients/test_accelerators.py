@@ -16,7 +16,7 @@ import jfed
 from jfed import _machine, aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
-from jfed.clients import _accelerators, cores, lanes, sharded, vectorised, waves
+from jfed.clients import cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import _works
 from jfed.experiment._released._checksums import described
@@ -63,18 +63,19 @@ def test_blocks_of_steps_give_the_result_of_a_plain_loop(client_map):
     assert kept.tolist() == expected and added == sum(expected)
 
 
-@pytest.mark.parametrize("backend", ["gpu", "tpu"])
-def test_steps_that_all_present_clients_take_have_no_mask(monkeypatch, backend):
-    monkeypatch.setattr(jax, "default_backend", lambda: backend)
-    monkeypatch.setattr(_accelerators, "_WORTH_UNMASKING", 0)
-    cohort = cohort_of([19, 0, 37, 21])._replace(weight=np.array([1.0, 0.0, 1.0, 1.0]))
+@pytest.mark.parametrize("client_map", [lanes(3), waves(1), waves(3), vectorised()])
+def test_the_local_step_is_compiled_once(client_map):
+    work = HASHING._replace(step=lambda shared, client, carry, t: jnp.sin(carry + t).astype(int))
+    found = operations(functools.partial(client_map, work, ()), cohort_of(STEPS))
+    assert sum(eqn.primitive.name == "sin" for eqn in found) == 1
 
-    def step(t, carry):
-        return HASHING.step((), None, carry, t)
 
-    carries = jax.jit(functools.partial(_accelerators.steps_of_wave, step))(cohort.ids, cohort)
-    steps = [19, 16 if backend == "gpu" else 19, 37, 21]  # the absent client has taken those without a mask
-    assert carries.tolist() == [functools.reduce(lambda c, t: step(t, c), range(n), i) for i, n in enumerate(steps)]
+def test_the_runs_of_a_vmap_share_the_length_of_their_loop():
+    cohorts = jax.tree.map(lambda *each: np.stack(each), cohort_of(STEPS), cohort_of([1] * 7))
+    train = jax.vmap(functools.partial(vectorised(), HASHING, ()))
+    (loop,) = bodies.find(jax.make_jaxpr(train)(cohorts).jaxpr, bodies.While)
+    assert loop.test.out_avals[0].shape == ()
+    assert train(cohorts)[0][1].tolist() == [31 * i for i in range(7)]
 
 
 def test_a_step_may_return_a_narrower_dtype_than_its_carry_has():
@@ -86,15 +87,14 @@ def test_a_cohort_that_is_not_traced_has_a_loop_of_known_length():
     assert loops(lambda: lanes("auto")(HASHING, (), cohort_of(STEPS))) == [37]
 
 
-@pytest.mark.parametrize(("backend", "size", "expected"), [("gpu", 26, [13]), ("gpu", 1, []), ("tpu", 26, [])])
-def test_blocks_divide_the_steps_of_a_usual_client(monkeypatch, backend, size, expected):
+@pytest.mark.parametrize(("backend", "size", "expected"), [("gpu", 26, [13]), ("gpu", 1, []), ("tpu", 1, [])])
+def test_blocks_divide_the_steps_of_equal_clients(monkeypatch, backend, size, expected):
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
 
-    def one_round(population):
-        cohort = sampling.full(steps=HASHING.steps)(population, KEY, 0)
-        return vectorised()(HASHING, (), cohort._replace(examples=()))
-
-    assert [n for n in loops(one_round, data.population(np.zeros(3 * size), [size] * 3)) if n] == expected
+    cohort = sampling.full(steps=HASHING.steps)(data.population(np.zeros(3 * size), [size] * 3), KEY, 0)
+    assert [
+        n for n in loops(functools.partial(vectorised(), HASHING, ()), cohort._replace(examples=())) if n
+    ] == expected
 
 
 def width_of(size, count, *, examples=0, activations=1, frozen=0, state=()):
@@ -109,9 +109,8 @@ def width_of(size, count, *, examples=0, activations=1, frozen=0, state=()):
     return choose(work, shared, cohort_of([1] * count)._replace(state=state))
 
 
-def test_thousands_of_small_models_and_several_large_ones_train_at_once():
+def test_thousands_of_small_models_train_at_once():
     assert width_of(10**4, 5000) == 5000
-    assert width_of(45 * 10**6, 10) == 10
 
 
 @pytest.mark.parametrize(

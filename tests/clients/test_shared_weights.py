@@ -19,7 +19,7 @@ from jfed.clients._shared_weights import planning
 
 KEY = jax.random.key(3)
 RNG = np.random.default_rng(0)
-SIZES = [9, 1, 12, 25, 4, 13, 7, 17, 16]  # with batches of 4, factors have room for the clients of at most 12
+SIZES = [9, 1, 12, 25, 4, 13, 7, 17, 16]  # with batches of 4, the first stage ends the clients of at most 12
 X, Y = RNG.normal(size=(sum(SIZES), 6)).astype(np.float32), RNG.integers(0, 3, sum(SIZES))
 POPULATION = data.population({"x": X, "y": Y}, SIZES)
 MLP = models.mlp(6, 7, 3)
@@ -76,7 +76,15 @@ def test_momentum_weight_decay_and_a_proximal_term_equal_a_plain_loop(at_any_cos
         problem.cohort_of(range(12), work),
     )
     problem.close(method.round(method.init(problem.PARAMS), cohort, KEY)[0].params, expected)
-    assert cohort.steps.min() < plans[-1].steps < cohort.steps.max() and not plans[-1].formed
+    assert cohort.steps.min() < plans[-1].stages[0].steps < cohort.steps.max() and not plans[-1].formed
+
+
+@pytest.mark.parametrize("width", cases(9, further=[4]))
+def test_clients_go_on_through_narrower_stages_and_then_with_a_model_each(at_any_cost, monkeypatch, width):
+    stages = [planning.Stage(steps=1, left=3), planning.Stage(steps=3, left=2)]
+    monkeypatch.setattr(planning, "_stages", lambda *given: (width, stages))
+    options = {"optimizer": optax.sgd(0.2, 0.5), "uplink": optax.trace(0.5)}  # whose state is kept for each client
+    check_equal_to_a_model_each(**options)
 
 
 class Mixed(nn.Module):

@@ -9,6 +9,6 @@ to form. This package takes the layers that it never forms, so works and methods
 """
 
 from jfed.clients._shared_weights.planning import Plan, planned
-from jfed.clients._shared_weights.training import wave
+from jfed.clients._shared_weights.training import finished, formed, started, trained
 
-__all__ = ["Plan", "planned", "wave"]
+__all__ = ["Plan", "finished", "formed", "planned", "started", "trained"]

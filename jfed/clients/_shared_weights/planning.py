@@ -13,20 +13,24 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import ClosedJaxpr
 
 from jfed import tree
 from jfed._jax import dataflow
 from jfed._programs import _factors, _low_rank
 from jfed._programs._low_rank import Evaluation, Factors, Part, Parts, Sum
-from jfed.clients._accelerators import LARGE_WAVE
+from jfed.clients import _modelled_time
 from jfed.core import ClientWork, Cohort, Tree
 
 _LAUNCHES = 40e6  # bytes that an A100 moves while it launches the further kernels of one layer's step
 _OPERATIONS_A_BYTE = 25  # that a T4 computes while it moves one; later accelerators compute more
 _LEAST_SHARE = 2 / 3  # of the carry that must be saved, since the rest is masked in every step
-_LEAST_WAVE = 3 * LARGE_WAVE  # bytes of carries; in a smaller wave, a few long clients would take as long as all did
-_HEADROOM = 1.25  # steps for which there are factors, over those of a usual client
+_LEAST_WAVE = 300e6  # bytes of carries; in a smaller wave, a few long clients would take as long as all did
+_HEADROOM = 1.25  # steps of the first stage, over those of a usual client
+_LONGER = 2.5  # steps of the second stage, over those of the first
+_TILE = 8  # clients; a width is a multiple of it
+_LATER_WAVES = 4  # into which the clients of a later stage are sorted, since each wave runs until its longest is done
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,6 +54,13 @@ class Layer(NamedTuple):
     parts: tuple[Part, ...]  # whose multiples the steps add: shared matrices, and contractions by their variables
 
 
+class Stage(NamedTuple):
+    """Steps that clients take with the same room for factors."""
+
+    steps: int  # S, at its end
+    left: int  # the clients at once in what follows
+
+
 class Plan(NamedTuple):
     """The programs of a client, which take the leaves of `matrices`, the client, its carry and the step's number."""
 
@@ -61,7 +72,9 @@ class Plan(NamedTuple):
     layers: list[Layer]
     factors: dict[Any, Factors]  # the shapes for one step, by the variable of their contraction
     formed: set[int]  # the places in the carry that `finish` needs as arrays, as a compressor does
-    steps: int  # S, the most that a client can take
+    carry: Any  # the structure of the work's carry
+    width: int  # the clients at once in the first stage
+    stages: list[Stage]  # after which a client has a model of its own
 
 
 def planned(work: ClientWork, shared: Tree, clients: Cohort, width: int) -> Plan | None:
@@ -100,7 +113,27 @@ def planned(work: ClientWork, shared: Tree, clients: Cohort, width: int) -> Plan
     at_end = _tried(finish, len(matrices), places, first=len(finish.in_avals) - len(leaves), postpones=False)
     formed = {place for place in places if Carried(place) in at_end.formed}
     factors = {part.name: trial.factors[part.name] for x in layers for part in x.parts if part.name in trial.factors}
-    return Plan(start, step, finish, results, matrices, layers, factors, formed, steps)
+    kernels = [leaves[min(layer.starts)] for layer in layers]
+    longer = math.ceil(_LONGER * steps)
+    ends = [steps, longer] if longer * tree.nbytes([*factors.values()]) <= 2 * tree.nbytes(kernels) else [steps]
+    programs = start, step, finish, results, matrices
+    return Plan(*programs, layers, factors, formed, jax.tree.structure(carry), *_stages(clients, width, ends))
+
+
+def _stages(clients: Cohort, width: int, ends: list[int]) -> tuple[int, list[Stage]]:
+    """The width of the first stage, and the stages that typical clients need, which end at these steps or before."""
+    steps = _modelled_time.typical_cohorts(clients, width)[0]
+    is_even = steps[0] <= min(ends[0], _HEADROOM * steps.mean())
+    worth = int(steps[min(_TILE, width - 1)])  # a single narrow wave of longer clients can have a model each
+    reached = [ends[0], *(min(end, worth) for end in ends[1:] if worth > ends[0])]
+    stages = [Stage(end, _tiled(int(np.sum(steps > end)) / _LATER_WAVES)) for end in reached]
+    return width if is_even else min(_tiled(width / 2, math.ceil), width), stages
+
+
+def _tiled(clients: float, rounded: Callable[[float], int] = math.floor) -> int:
+    """A width near this one, whose factors a GPU need not pad before it multiplies them."""
+    tile = 4 * _TILE if clients >= 8 * _TILE else _TILE
+    return tile * max(rounded(clients / tile), 1)
 
 
 def _pays(matrix: Any, rows: int, steps: int, width: int) -> bool:

@@ -29,29 +29,51 @@ class _Earlier:
     variable: Any
 
 
-def wave(plan: Plan, clients: Cohort) -> tuple[Tree, Tree]:
-    """What `vectorised` returns for clients that take at most `plan.steps`."""
+State = tuple[list, list[Factors]]
+"""The carries of some clients, and their factors [L, S, ...]."""
 
-    def step(t: jax.Array, state: tuple) -> tuple:
+
+def started(plan: Plan, clients: Cohort) -> State:
+    """The state before the first step, with room for none."""
+    return jax.vmap(functools.partial(_start, plan))(clients)
+
+
+def trained(plan: Plan, clients: Cohort, state: State, first: int, last: int) -> State:
+    """Makes room for the factors of the steps from `first` to `last`, and takes those that the clients have."""
+
+    def with_room(x: jax.Array) -> jax.Array:
+        return jnp.pad(x, [(0, 0), (0, last - first), *[(0, 0)] * (x.ndim - 2)])
+
+    def step(t: jax.Array, state: State) -> State:
         carry, factors = state
         after, rows = jax.vmap(functools.partial(_step, plan, jnp.asarray(t, jnp.int32)))(clients, carry, factors)
         # The factors of a client that is done need no mask, since their coefficients stay 0.
         factors = jax.tree.map(lambda x, row: lax.dynamic_update_slice_in_dim(x, row, t, axis=1), factors, rows)
         return tree.select(t < clients.steps, after, carry), factors
 
-    first = jax.vmap(functools.partial(_start, plan))(clients)
-    with jax.named_scope("on_shared_weights"):  # the steps are few, so blocks would not repay their compilation
-        carry, factors = lax.fori_loop(0, jnp.max(clients.steps), step, first)
-    return _finish(plan, clients, carry, factors)
+    carry, factors = list(state[0]), jax.tree.map(with_room, state[1])
+    for place in (place for layer in plan.layers for place in layer.starts):
+        carry[place] = [with_room(x) if x.ndim > 1 else x for x in carry[place]]
+    # The steps are few, so blocks would save few waits.
+    return lax.fori_loop(first, jnp.minimum(_accelerators.longest_of(clients.steps), last), step, (carry, factors))
+
+
+def formed(plan: Plan, state: State) -> Tree:
+    """The work's own carries, with a matrix for each client."""
+
+    def of_client(carry: list, factors: list[Factors]) -> list:
+        return list(map(Evaluation(plan.step, _parts(plan, factors)).array, _as_sums(plan, carry)))
+
+    return jax.tree.unflatten(plan.carry, jax.vmap(of_client)(*state))
 
 
 def _start(plan: Plan, client: Cohort) -> tuple[list, list[Factors]]:
     carry = programs.run(plan.start, *plan.matrices, *jax.tree.leaves(client))
     for layer in plan.layers:
-        shapes = [(plan.steps,) if part.name in plan.factors else () for part in layer.parts]
+        shapes = [(0,) if part.name in plan.factors else () for part in layer.parts]
         for place in layer.starts:
             carry[place] = [jnp.zeros(shape, carry[place].dtype) for shape in shapes]
-    return carry, jax.tree.map(lambda x: jnp.zeros((plan.steps, *x.shape[1:]), x.dtype), list(plan.factors.values()))
+    return carry, jax.tree.map(lambda x: jnp.zeros((0, *x.shape[1:]), x.dtype), list(plan.factors.values()))
 
 
 def _step(plan: Plan, t: jax.Array, client: Cohort, carry: list, factors: list[Factors]) -> tuple[list, list[Factors]]:
@@ -64,14 +86,15 @@ def _step(plan: Plan, t: jax.Array, client: Cohort, carry: list, factors: list[F
             for part, old in zip(layer.parts, carry[place], strict=True):
                 new = jnp.zeros_like(old) + change.get(_stored(part), 0)
                 if part.name in plan.factors:
-                    new = jnp.where(jnp.arange(plan.steps) == t, change.get(part, 0), new)
+                    new = jnp.where(jnp.arange(len(old)) == t, change.get(part, 0), new)
                 coefficients.append(new)
             results[place] = coefficients
     return list(map(evaluation.array, results)), [evaluation.parts[variable] for variable in plan.factors]
 
 
-def _finish(plan: Plan, clients: Cohort, carry: list, factors: list[Factors]) -> tuple[Tree, Tree]:
-    """Finishes all clients; a matrix that is only added is formed for all of them in one product."""
+def finished(plan: Plan, clients: Cohort, state: State) -> tuple[Tree, Tree]:
+    """Finishes the clients that are present; a matrix that is only added is formed for all of them in one product."""
+    carry, factors = state
     kept_leaves, summed = len(jax.tree.leaves(plan.results[0])), dict[int, list[Part]]()
 
     def of_client(client: Cohort, carry: list, factors: list[Factors]) -> list:

@@ -64,9 +64,9 @@ def check(
     """Holds a program of each kind against the CPU's result, times it beside plain JAX, and tunes a model's round.
 
     Results are compared at the highest precision, by the Euclidean norm of the model's change. Times are at the default
-    precision. On a GPU or TPU, a round of your model is also timed with fewer clients at once, and with patches and
-    grouped convolutions. Later runs on this machine take the winner if their kind of device, their shapes of parameters
-    and examples, and their batch size are the same. A run that has begun keeps its way.
+    precision. On a GPU or TPU, a round of your model is also timed in waves and in lanes, with fewer clients at once,
+    and with patches and grouped convolutions. Later runs on this machine take the winner if their kind of device, their
+    shapes of parameters and examples, and their batch size are the same. A run that has begun keeps its way.
 
     A round is timed beside FedAvg as a bare `vmap`, and a step on several devices beside XLA's data parallelism.
     Patches and grouped convolutions are timed for any model's 2-D convolutions without groups or dilation.
@@ -176,7 +176,8 @@ def _tuned(job: trials.Job | None) -> tuple[list[dict[str, Any]], str]:
     best = trials.winner(tried)
     rows = [
         {
-            "clients at once": trial.width,
+            "clients at once": trial.schedule.width,
+            "in": "lanes" if trial.schedule.in_lanes else "waves",
             "convolutions": trial.choice.convolutions or "default",
             "ms": trial.seconds and 1e3 * trial.seconds,
             "result": "taken" if trial is best else trial.error,

@@ -1,4 +1,4 @@
-"""Times a round of a user's job with fewer clients at once, and with each way to compute its convolutions."""
+"""Times a round of a user's job in several waves and lanes, and with each way to compute its convolutions."""
 
 import functools
 import time
@@ -8,10 +8,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import clients, messages
+from jfed import _sizes, messages
 from jfed._jax import bodies, operations
 from jfed._training import _choices, _declaration
 from jfed._training._choices import Choice
+from jfed.clients._modelled_time import Schedule
+from jfed.clients.lanes import map_of, schedules
 from jfed.core import ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell, initial
@@ -26,7 +28,7 @@ class Trial(NamedTuple):
     """A way to train, and what it took."""
 
     choice: Choice
-    width: int
+    schedule: Schedule
     seconds: float | None  # None if it failed
     error: str = ""
 
@@ -59,46 +61,53 @@ class Job:
                 "client_map; a choice holds for all methods with this model and batch size."
             )
         self._made = cell.with_values({"client_map": self._client_map}).made()
-        self._seen: list[Trial] = []
+        self._seen: list[tuple[Choice, list[Schedule]]] = []
         params, key = initial(cell, 0)
         self._arguments = self._made.algorithm.init(params), cell.clients.of_seed(0)[0], key, np.int32(0)
-        with _choices.using(()):
+        self._spread = _sizes.measured(self._arguments[1])
+        with _choices.using(()), _sizes.using(self._spread):
             eqns = bodies.equations(self._round().trace(*self._arguments).jaxpr.jaxpr)
         self._has_convolutions = any(operations.kind(eqn) & operations.Kind.CONVOLUTION for eqn in eqns)
 
     def trials(self) -> list[Trial]:
-        """The default first, then other convolutions, and then narrower waves with the best of these."""
-        default, width, *_ = self._seen[0]
-        ways = _choices.CONVOLUTIONS if self._has_convolutions and width > 1 else ()
+        """The default first, and then other convolutions.
+
+        With the best of these follow the other of waves and lanes, at its best modelled width, and narrower ones.
+        """
+        default, (usual, *others) = self._seen[0]
+        ways = _choices.CONVOLUTIONS if self._has_convolutions and usual.width > 1 else ()
         trials = [self._tried(default._replace(convolutions=way)) for way in (None, *ways)]
         latest = best = winner(trials) or trials[0]
-        while latest.width > 1:
+
+        def tried(schedule: Schedule) -> Trial:
+            return self._tried(best.choice._replace(**schedule._asdict(), in_place_of=best.schedule.width))
+
+        trials += map(tried, [other for other in others if other.in_lanes != usual.in_lanes][:1])
+        while latest.schedule.width > 1:
             fastest = min((trial.seconds for trial in trials if trial.seconds), default=np.inf)
             is_hopeless = latest.seconds is not None and latest.seconds > _HOPELESS * fastest
-            fewer = 1 if is_hopeless else max(latest.width // _FEWER, 1)
-            latest = self._tried(best.choice._replace(width=fewer, in_place_of=best.width))
+            fewer = 1 if is_hopeless else max(latest.schedule.width // _FEWER, 1)
+            latest = tried(Schedule(fewer, usual.in_lanes and fewer > 1))
             trials.append(latest)
         return trials
 
     def _client_map(self, work: ClientWork, shared: Tree, cohort: Cohort) -> tuple[Tree, Tree]:
-        width = clients.width.choose(work, shared, cohort)
-        self._seen.append(Trial(_choices.default(work, shared), width, None))
-        return clients.waves(width)(work, shared, cohort)
+        self._seen.append((_choices.default(work, shared), schedules(work, shared, cohort)))
+        return map_of(self._seen[-1][1][0])(work, shared, cohort)
 
     def _round(self) -> Any:
         return jax.jit(functools.partial(sampled_round, self._made.algorithm, self._made.sampler))
 
     def _tried(self, choice: Choice) -> Trial:
-        messages.note(
-            f"timing {choice.width or 'the usual number of'} clients at once, {choice.convolutions or 'as usual'}"
-        )
+        chosen = None if choice.width is None else Schedule(choice.width, choice.in_lanes)
+        messages.note(f"timing {chosen or 'the default client map'}, convolutions: {choice.convolutions or 'as usual'}")
         seconds, error, before = None, "", len(self._seen)
         try:
-            with _choices.using((choice,)):
+            with _choices.using((choice,)), _sizes.using(self._spread):
                 seconds = seconds_of(functools.partial(self._round(), *self._arguments))
         except jax.errors.JaxRuntimeError as failure:  # as when the device is out of memory
             error = in_one_line(failure)
-        return Trial(choice, choice.width or self._seen[min(before, len(self._seen) - 1)].width, seconds, error)
+        return Trial(choice, chosen or self._seen[min(before, len(self._seen) - 1)][1][0], seconds, error)
 
 
 def winner(trials: list[Trial]) -> Trial | None:

@@ -1,0 +1,175 @@
+"""Models the time of a cohort on an accelerator in `waves` and in `lanes`, and picks the shortest.
+
+A kernel takes the longest of three times: its launch, its bytes at the memory's bandwidth, and its products at the peak
+rate. On a GPU the host also waits in each turn of a loop of unknown length. Waves compute the steps of clients that are
+done; lanes do not, but pay for each client that they exchange.
+
+Notation: C clients in the cohort.
+"""
+
+import collections
+import heapq
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jfed import _machine, _sizes, tree
+from jfed._programs import _launches
+from jfed.core import ClientWork, Cohort, Tree
+
+_LONGEST_BLOCK = 16  # local steps for which the host waits once
+_TINY = 16_000  # bytes of a client in a kernel without a product; XLA joins about half of these to others
+_OF_A_WAVE, _OF_AN_EXCHANGE = 5, 25  # launches of a client map itself
+_AS_FAST = 1.02  # times the shortest modelled time; wider is then safer, since small kernels miss the peak rates
+_WIDER = 1.25  # the ratio of one width that is tried to the one before
+
+
+class Device(NamedTuple):
+    """The assumed rates of an accelerator."""
+
+    bandwidth: float  # bytes a second
+    peak: float  # operations a second, in products of float32
+    launch: float = 2.5e-6  # seconds
+    wait: float = 15e-6  # seconds
+
+    @property
+    def turn(self) -> float:
+        """The seconds that a loop of unknown length adds to each turn: the wait, its test and its count."""
+        return self.wait + 3 * self.launch
+
+
+T4, A100, TPU_V5E = Device(320e9, 8.1e12), Device(2039e9, 156e12), Device(819e9, 197e12, launch=1e-6, wait=0.0)
+
+
+def device() -> Device:
+    """The device that stands for this machine's: for a GPU, an A100 if JAX may use more than 24 GB of it."""
+    if not _machine.host_runs_loops():
+        return TPU_V5E
+    return A100 if _machine.device_memory() > 24e9 else T4
+
+
+class Schedule(NamedTuple):
+    """A client map of an accelerator."""
+
+    width: int
+    in_lanes: bool = False
+
+    def __str__(self) -> str:
+        return f"{'lanes' if self.in_lanes else 'waves'}({self.width})"
+
+
+class Cost:
+    """The modelled time of a function `(shared, *arguments)` of one client, for any number of clients at once."""
+
+    def __init__(self, function: Callable, shared: Tree, *arguments: Tree):
+        program = jax.make_jaxpr(lambda *arguments: function(shared, *arguments))(*arguments)
+        kernels = _launches.kernels(program, [True] * len(program.in_avals))
+        self._kernels, self._device = np.array(kernels, float).reshape(-1, 4).T, device()
+
+    def seconds(self, width: int) -> float:
+        """Of one call."""
+        launches, common_bytes, own_bytes, operations = self._kernels
+        moving = (common_bytes + width * own_bytes) / self._device.bandwidth
+        launch = self._device.launch * np.where((operations == 0) & (own_bytes < _TINY), 0.5, 1.0)
+        each = np.maximum(np.maximum(moving, width * operations / self._device.peak), launch)
+        return float(launches @ each)
+
+
+def block_length(usual_steps: Sequence[int], seconds: float) -> int:
+    """The masked steps of so many seconds for which the host should wait once; a last block may run past the end.
+
+    Args:
+      usual_steps: the lengths that the loop is expected to have.
+      seconds: of a step.
+
+    Returns:
+      The length with the shortest modelled time.
+    """
+    turn = device().turn
+
+    def time_with(length: int) -> float:
+        return sum(-(-steps // length) * (length * seconds + turn) for steps in usual_steps)
+
+    return min(range(1, _LONGEST_BLOCK + 1), key=time_with)
+
+
+def typical_cohorts(clients: Cohort, count: int) -> np.ndarray:
+    """The local steps [cohorts, count] of some cohorts like those that a sampler draws, the longest first."""
+    steps = clients.drawn.typical_steps or (clients.drawn.usual_steps or 8,) * len(_sizes.SHARES)
+    offsets = np.array([0.1, 0.3, 0.5, 0.7, 0.9] if count <= 256 else [0.5])
+    shares = (offsets[:, None] + np.arange(count)[None]) / count
+    return np.round(np.interp(-np.log2(shares), -np.log2(_sizes.SHARES), steps)).astype(int)
+
+
+def evened(count: int, width: int) -> int:
+    """The least width that needs no further wave, so that the last wave is nearly full too."""
+    return -(-count // -(-count // width))
+
+
+def exchanged(lanes: int) -> int:
+    """The lanes that finish their clients and start the next ones at once."""
+    return max(lanes // 4, 1)
+
+
+def ends_in_lanes(steps: np.ndarray, width: int) -> list[int]:
+    """The step at which each client is done if a free lane takes the longest that waits.
+
+    >>> ends_in_lanes(np.array([2, 4, 3]), 2)
+    [4, 3, 5]
+    """
+    free, ends = [0] * width, []
+    for own in sorted(steps.tolist(), reverse=True):
+        ends.append(free[0] + own)
+        heapq.heapreplace(free, ends[-1])
+    return ends
+
+
+class Round:
+    """The modelled seconds of typical cohorts of `count` clients."""
+
+    def __init__(self, work: ClientWork, shared: Tree, clients: Cohort, count: int):
+        client = jax.eval_shape(tree.take, clients, 0)
+        carry = jax.eval_shape(lambda client: work.start(shared, client), client)
+        self._step = Cost(work.step, shared, client, carry, jax.ShapeDtypeStruct((), jnp.int32))
+        self._ends = Cost(work.start, shared, client), Cost(work.finish, shared, client, carry)
+        self._device, self._cohorts = device(), typical_cohorts(clients, count)
+        self._pass = tree.nbytes(carry) / self._device.bandwidth  # over the carry of one client
+        self._leaves = len(jax.tree.leaves(carry))
+
+    def ranked(self, most: int, runs: int = 1) -> dict[Schedule, float]:
+        """The seconds by each schedule of at most `most` clients at once; the one to take is first.
+
+        Several `runs` in a `vmap` take only waves, since their lanes would wait for each other's exchanges.
+        """
+        widths = {most, *(math.ceil(_WIDER**i) for i in range(int(math.log(most, _WIDER)) + 1))}
+        of_waves = sorted({evened(self._cohorts.shape[1], width) for width in widths if width <= most})
+        seconds = {Schedule(width): self._in_waves(width, runs) for width in of_waves}
+        of_lanes = [width for width in sorted(widths) if 1 < width <= most and runs == 1]
+        seconds |= {Schedule(width, in_lanes=True): self._in_lanes(width) for width in of_lanes}
+        as_fast = [schedule for schedule in seconds if seconds[schedule] <= _AS_FAST * min(seconds.values())]
+        first = max(as_fast, key=lambda schedule: (schedule.width, not schedule.in_lanes))
+        return {schedule: seconds[schedule] for schedule in (first, *sorted(seconds, key=seconds.__getitem__))}
+
+    def _in_waves(self, width: int, runs: int) -> float:
+        longest, lanes = self._cohorts[: -(-len(self._cohorts) // runs), ::width], width * runs
+        step = self._step.seconds(lanes) + (lanes > 1) * lanes * self._pass / 2  # a mask may read the carry again
+        length = block_length(longest.ravel().tolist(), step)
+        blocks = np.ceil(longest / length).sum(1).mean()
+        return blocks * (length * step + self._device.turn) + longest.shape[1] * self._exchange(lanes, _OF_A_WAVE)
+
+    def _in_lanes(self, width: int) -> float:
+        step = self._step.seconds(width) + self._device.turn
+        some = exchanged(width)
+        exchange = self._exchange(some, _OF_AN_EXCHANGE + self._leaves) + some * self._pass  # of carries to gather
+        ends = [collections.Counter(ends_in_lanes(steps, width)) for steps in self._cohorts]
+        each = [max(done) * step + exchange * sum(-(-n // some) for n in done.values()) for done in ends]
+        return float(np.mean(each))
+
+    def _exchange(self, width: int, launches: int) -> float:
+        """Of starting some clients, and finishing them."""
+        own = launches * self._device.launch + 2 * self._device.wait + 2 * width * self._pass
+        return own + sum(cost.seconds(width) for cost in self._ends)
