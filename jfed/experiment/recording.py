@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate, checkpoint, ledger, mesh, messages, plot, report
+from jfed import _sizes, _validate, checkpoint, ledger, mesh, messages, plot, report
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed._training import _choices
@@ -27,6 +27,7 @@ from jfed.report import _doubts
 from jfed.report._cells import OF_CLOCKS, SUMMED
 from jfed.report._folder import has_former_defaults
 from jfed.run._ahead import Ahead
+from jfed.run._together import Together
 from jfed.run.rounds import Moment, iterate
 from jfed.run.stream import stream
 
@@ -56,7 +57,7 @@ def record(
     sent_once: Traffic | None = None,
     save_first: bool = True,
     save_last: bool = True,
-    ahead: bool = False,
+    ahead: bool | Together = False,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -143,7 +144,7 @@ def record(
       save_last: the same for the last row, from which more rounds would continue.
       ahead: whether the next rounds train on another thread while a row is yielded, so that runs on several devices
         train at once if you take their rows in turns. The first yield then comes before any round, with the row of
-        round 0 or of the checkpoint. It never donates.
+        round 0 or of the checkpoint. It never donates. A comparison passes the program that its seeds share.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -208,12 +209,16 @@ def record(
         _write_labels(run.folder, population)
 
     options = {"rounds": rounds, "start": start, "every": every, "donate": donate} | (streaming or {})
-    runs: Callable[..., Iterator[Moment]] = stream if isinstance(population, Source) else iterate
+    on_device = ahead.iterate if isinstance(ahead, Together) else iterate
+    runs: Any = stream if isinstance(population, Source) else on_device
     choices = _choices.of_folder(run.folder) if start else _choices.current()
+    spread = (_choices.spread_of_folder(run.folder) if start else None) or _sizes.of_run(population)
     if run.writer and not start:
-        _choices.record(run.folder, choices)
-    moments = _choices.throughout(choices, runs(algorithm, sampler, population, state, key, **options))
-    moments, model = (Ahead(moments), shown_of(state)) if ahead else (moments, None)
+        _choices.record(run.folder, choices, spread)
+    with _sizes.using(spread):
+        moments = _choices.throughout(choices, runs(algorithm, sampler, population, state, key, **options))
+    moments = Ahead(moments) if ahead and not isinstance(ahead, Together) else moments
+    model = shown_of(state) if ahead else None
     divergence = Divergence(algorithm, sampler, population, key)
     divergence.keep(start, state, params, donated=donate)
     del state  # which the first round may then free

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,7 @@ from jfed import (
     __main__,
     _machine,
     _marks,
+    _sizes,
     algorithms,
     clients,
     data,
@@ -45,15 +47,20 @@ def own_folders(tmp_path, monkeypatch):
 
 @pytest.fixture
 def widths(monkeypatch):
-    """Those of the waves that are traced."""
-    seen, planned = [], clients._shared_weights.planned
+    """Those that the default client map takes; those of lanes are negative."""
+    seen, lanes_module = [], sys.modules["jfed.clients.lanes"]
+    map_of = lanes_module.map_of
 
-    def noting(work, shared, cohort, width):
-        if _marks.of(work.steps).local_steps.shuffles:  # and not an evaluation
-            seen.append(width)
-        return planned(work, shared, cohort, width)
+    def noting(schedule):
+        def map_fn(work, shared, cohort):
+            if _marks.of(work.steps).local_steps.shuffles:  # and not an evaluation
+                seen.append(-schedule.width if schedule.in_lanes else schedule.width)
+            return map_of(schedule)(work, shared, cohort)
 
-    monkeypatch.setattr(clients._shared_weights, "planned", noting)
+        return map_fn
+
+    for module in (lanes_module, clients.cores, trials):
+        monkeypatch.setattr(module, "map_of", noting)
     return seen
 
 
@@ -97,7 +104,10 @@ def test_mistakes_are_refused_before_anything_runs(options, words, tmp_path):
     assert not (tmp_path / "jfed_check.json").exists()
 
 
-@pytest.mark.parametrize(("seconds", "taken"), [([1, 0.5, 0.6], 2), ([1, 0.97, 2], 8), ([None, None, 1], 1)])
+@pytest.mark.parametrize(
+    ("seconds", "taken"),
+    [([1, 1, 0.5, 0.6], 2), ([1, 1, 0.97, 2], 8), ([None, None, None, 1], 1), ([1, 0.9, 1, 1], -8)],
+)
 def test_later_runs_take_a_clear_winner(seconds, taken, pretended_gpu, widths, monkeypatch):
     def timed(call, remaining=iter(seconds)):  # noqa: B008
         jax.eval_shape(call)
@@ -107,7 +117,8 @@ def test_later_runs_take_a_clear_winner(seconds, taken, pretended_gpu, widths, m
 
     monkeypatch.setattr(trials, "seconds_of", timed)
     found = checking.check(MODEL, TRAIN, programs=["none"], **ROUND)
-    assert [row["clients at once"] for row in found.trials] == widths[1:] == [8, 2, 1]
+    assert [row["clients at once"] for row in found.trials] == [8, 8, 2, 1] and widths[1:] == [8, -8, 2, 1]
+    assert [row["in"] for row in found.trials] == ["waves", "lanes", "waves", "waves"]
 
     def width_of(method):
         jax.eval_shape(
@@ -116,14 +127,13 @@ def test_later_runs_take_a_clear_winner(seconds, taken, pretended_gpu, widths, m
         return widths[-1]
 
     assert width_of(algorithms.fedprox(WORK, mu=0.1)) == width_of(algorithms.scaffold(WORK, num_clients=8)) == taken
-    assert width_of(algorithms.fedavg(WORK, client_map=clients.waves(4))) == 4
     assert width_of(algorithms.fedavg(local.sgd(models.cross_entropy(MODEL), optax.sgd(0.1), batch_size=5))) == 8
     monkeypatch.setattr(_choices, "_device", lambda: "another GPU")
     assert width_of(algorithms.fedavg(WORK)) == 8
 
 
 def test_a_winner_does_not_narrow_a_wave_that_is_much_wider_than_the_timed_one():
-    assert list(map(choice_of(width=2).narrowed, [1, 8, 16, 17])) == [1, 2, 2, 17]
+    assert list(map(choice_of(width=2).replaces, [1, 8, 16, 17])) == [False, True, True, False]
 
 
 def test_the_program_that_is_compared_is_made_at_the_highest_precision(pretended_gpu):
@@ -156,7 +166,25 @@ def test_a_run_resumes_with_the_choice_that_it_began_with(train, first, pretende
     assert widths[-1] == 4
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"choices": [{"device": "cpu", "job": "", "width": 0}]}', '{"format": 2}'])
+def test_a_run_resumes_with_the_sizes_that_it_was_compiled_for(pretended_gpu, tmp_path, monkeypatch):
+    seen, typical = [], _sizes.typical
+    monkeypatch.setattr(
+        _sizes, "typical", lambda population: seen.append(typical(population)[-1]) or typical(population)
+    )
+    with _sizes.using(_sizes.Spread((1.0,) * (len(_sizes.SHARES) - 1) + (2.0,))):
+        recorded(tmp_path / "run", 1)
+    seen.clear()
+    recorded(tmp_path / "run", 2)
+    assert seen[-1] == 60
+
+
+DAMAGED = (
+    '{"choices": [{"device": "cpu", "job": "", "width": 0}]}',
+    '{"choices": [], "sizes": {"relative": [1], "mean": 0}}',
+)
+
+
+@pytest.mark.parametrize("text", ["", "[]", *DAMAGED, '{"format": 2}'])
 def test_a_damaged_file_of_the_machine_warns_and_one_of_a_run_is_refused(text, pretended_gpu, tmp_path):
     (tmp_path / "cache" / _choices.FILE).write_text(text)
     with pytest.warns(messages.Notice, match="jfed check"):

@@ -21,8 +21,9 @@ ROWS = {"x": (np.random.default_rng(0).normal(size=(80, 6)) + Y[:, None]).astype
 
 @pytest.fixture(autouse=True)
 def accelerators(monkeypatch):
+    two = types.SimpleNamespace(count=lambda: 1, devices=lambda: jax.devices()[:2], device_count=lambda: 2)
     monkeypatch.setattr(_seeds, "_machine", types.SimpleNamespace(on_accelerator=lambda: True))
-    monkeypatch.setattr(_seeds, "_processes", types.SimpleNamespace(count=lambda: 1, devices=lambda: jax.devices()[:2]))
+    monkeypatch.setattr(_seeds, "_processes", two)
 
 
 def compared(out, **options):
@@ -50,6 +51,20 @@ def test_seeds_train_at_once_on_their_devices_and_as_they_do_alone(tmp_path, mon
     devices = watching(monkeypatch, lambda number: both.wait())
     np.testing.assert_allclose(compared(tmp_path / "both"), alone, rtol=1e-5)
     assert sorted(devices) == [[0], [1]] and not np.allclose(*alone)
+
+
+@pytest.mark.slow
+def test_the_runs_of_several_methods_take_the_next_free_device(tmp_path, monkeypatch, pretended_gpu):
+    def losses(out, **options):
+        options |= {"num_clients": 4, "rounds": 2, "every": 1, "seeds": 3, "out": out}
+        result = run.compare(["fedavg", "scaffold"], "logistic_regression", ROWS, ROWS, **options)
+        return [result[name]["loss"] for name in ("fedavg", "scaffold")]
+
+    alone = losses(tmp_path / "alone", client_map=clients.lanes(4))
+    both = threading.Barrier(2, timeout=120)  # which the third seed of a method would wait for in vain
+    devices = watching(monkeypatch, lambda number: both.wait())
+    np.testing.assert_allclose(losses(tmp_path / "both"), alone, rtol=1e-5)
+    assert sorted(devices) == [[0]] * 3 + [[1]] * 3
 
 
 def test_an_interruption_saves_every_seed_and_they_resume_to_the_same_bits(tmp_path, monkeypatch):

@@ -2,15 +2,18 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any
 
-from jfed import _machine, _stopwatch, report
+from jax.sharding import Mesh
+
+from jfed import _machine, _sizes, _stopwatch, mesh, report
 from jfed._distributed import _processes
 from jfed.experiment import _released
 from jfed.experiment.folder import _caption, _folder
-from jfed.experiment.training import _grids, _reuse, _training
+from jfed.experiment.training import _grids, _reuse, _seeds, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._registering import leave_out_unfinished, write_index
 from jfed.experiment.training._tasks import Call, Task, without_programs
@@ -37,6 +40,7 @@ def _run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, re
     following = dict(itertools.pairwise(left)) if is_ahead else {}
     _prepare(call, runs, left[:1] if is_ahead else [])
     with _machine.old_garbage_kept() as collect_garbage:
+        _on_free_devices(call, runs)
         for wait in (False, True):
             for place in list(left):
                 _prepare(call, runs, [following.pop(place)] if place in following else [])
@@ -52,12 +56,43 @@ def _run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, re
                     collect_garbage()
 
 
+def _on_free_devices(call: Call, runs: Mapping[int, report.Run]) -> None:
+    """Trains the small runs of all cells, each on the next accelerator that is free."""
+    tasks = {place: call.tasks[place] for place in runs}
+    tasks = {place: task for place, task in tasks.items() if not (task.cell.tune or task.cell.grid or task.former)}
+    if len(tasks) < 2 or not _machine.on_accelerator() or _processes.device_count() == 1:
+        return
+    for spread in dict.fromkeys(task.spread for task in tasks.values()):  # a thread has one at a time
+        waiting: list[Callable[[Mesh], Generator]] = []
+        devices: list[Mesh] = []
+        for place in (place for place, task in tasks.items() if task.spread == spread):
+            task, title = tasks[place], f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
+            left = _training.unfinished(runs[place], task.cell, task.seeds, call.goal)
+            with _working_on(task, runs[place], "training"):
+                own = _seeds.own_devices(task.cell, task.traced, call.seeds, call.goal.client_state) if left else []
+                if own:
+                    seeds = _training.Seeds(runs[place], task.cell, task.traced, call.goal, title)
+                    waiting += [functools.partial(_alone, task, runs[place], seeds, seed) for seed in left]
+            devices = own or devices
+        with _stopwatch.doing("training"), _sizes.using(spread):
+            _seeds.on_free_devices(waiting, devices)
+
+
+def _alone(task: Task, run: report.Run, seeds: _training.Seeds, seed: int, device: Mesh) -> Generator:
+    """Trains a seed on a device, unless another process has it, and pauses after each row."""
+    with _doubts.kept(run.folder, writer=run.writer), task.fixed.declared(), contextlib.ExitStack() as locks:
+        if locks.enter_context(_folder.locked_cell(run.folder, seed, wait=False)) and (own := seeds.opened(seed)):
+            shows_progress = device.devices.flat[0] == _processes.devices()[0]
+            place = functools.partial(mesh.replicate, mesh=device)
+            yield from seeds.rows(seed, own, place, [seed] if shows_progress else [], ahead=True)
+
+
 def _prepare(call: Call, runs: Mapping[int, report.Run], places: Sequence[int]) -> None:
     """Starts to compile some cells, for which a core is free while Python works or an accelerator trains."""
     for place in places:
         task = call.tasks[place]
         with _working_on(task, runs[place], "compiling"):
-            _training.prepare(runs[place], task.cell, task.traced, task.seeds, call.goal)
+            _training.prepare(runs[place], task.cell, task.traced, task.seeds, call.goal, all_seeds=call.seeds)
 
 
 @contextlib.contextmanager
@@ -66,6 +101,7 @@ def _working_on(task: Task, run: report.Run, activity: str) -> Iterator[None]:
         _doubts.kept(run.folder, writer=run.writer),
         _stopwatch.doing(activity, task.cell.title),
         task.fixed.declared(),
+        _sizes.using(task.spread),
     ):
         yield
 

@@ -1,32 +1,40 @@
-"""Lets the seeds of a small federated run train side by side, each on an accelerator of its own.
+"""Lets the seeds of a small federated run train side by side: each on an accelerator of its own, or in one program.
 
-Small means a state below 64 MB, and on average fewer than 5e8 multiplications in a matrix product or convolution for
-the whole cohort; this limit is an estimate. A job with one of several seeds then takes one device, by the seed's
-number. Grids, and methods whose round is Python, train their seeds one after another.
+With several devices, small means a state below 64 MB, and on average fewer than 5e8 multiplications in a matrix product
+or convolution for the whole cohort; this limit is an estimate. A job with one of several seeds then takes one device,
+by the seed's number. On one device, up to eight seeds share a `vmap` if that has a clearly shorter modelled time.
+Grids, and methods whose round is Python, train their seeds one after another.
 """
 
+import collections
 import contextlib
 import contextvars
+import functools
 import statistics
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _machine, clients, messages
+from jfed import _machine, clients, messages, tree
 from jfed._distributed import _closures, _processes, _sigterm
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
+from jfed.clients.lanes import wave_for_runs
+from jfed.core import ClientWork, Cohort, Tree
+from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._identity import CALLS_HOST
+from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.run.client_state import parsed
 from jfed.run.rounds import sampled_round
 
 _SMALL = 5e8  # multiplications of a product for all clients, which take a T4 about 0.1 ms at its peak
+_MOST_SEEDS = 8  # in one program
 
 
 def own_devices(cell: Cell, traced: Traced, seeds: int, client_state: str) -> list[Mesh]:
@@ -35,12 +43,49 @@ def own_devices(cell: Cell, traced: Traced, seeds: int, client_state: str) -> li
     It does not depend on the seeds that are left, so that a resumed run has the same program.
     """
     has_choice = _machine.on_accelerator() and _processes.count() == 1 and seeds > 1 and is_spread(cell)
-    place, _ = parsed("compare", client_state)
-    needs_more = place not in ("auto", "device") or _closures.exist() or traced.program.endswith(CALLS_HOST)
-    if not has_choice or needs_more or not _is_small(cell):
+    if not has_choice or _needs_more(traced, client_state) or not _is_small(cell):
         return []
     messages.note(f"{cell.title} is too small to fill a device, so each seed takes one, side by side with others")
     return [Mesh([device], ("clients",)) for device in _processes.devices()]
+
+
+class Batch(NamedTuple):
+    """The seeds in one program."""
+
+    seeds: int
+    width: int  # of the waves of each
+
+
+def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) -> Batch | None:
+    """How a comparison's seeds share a `vmap` on the only accelerator, if they should; it too holds for all seeds."""
+    is_free = "client_map" in _by_name.takes(cell.method) and not {"client_map", "topology"} & cell.values.keys()
+    has_choice = _machine.on_accelerator() and _processes.device_count() == 1 and seeds > 1 and is_free
+    if not has_choice or _needs_more(traced, client_state) or traced.program.endswith(IN_PYTHON):
+        return None
+    runs, widths = -(-seeds // -(-seeds // _MOST_SEEDS)), []
+
+    def noting(work: ClientWork, shared: Tree, cohort: Cohort) -> tuple[Tree, Tree]:
+        widths.append(wave_for_runs(work, shared, cohort, runs))
+        return clients.waves(1)(work, shared, cohort)
+
+    parts, population = cell.with_values({"client_map": noting}).made(), cell.clients.of_seed(0)[0]
+    state = jax.eval_shape(lambda: parts.algorithm.init(cell.model.init(jax.random.key(0))))
+    has_room = 2 * runs * tree.nbytes(population) < _machine.device_memory() / 4  # the program stacks them
+    if parts.stream is not None or is_large(state) or not has_room:
+        return None
+    jax.eval_shape(functools.partial(sampled_round, *parts[:2]), state, population, jax.random.key(0), jnp.int32(0))
+    return Batch(runs, min(filter(None, widths))) if widths and all(widths) else None
+
+
+def on_free_devices(runs: list[Callable[[Mesh], Generator]], devices: Sequence[Mesh]) -> None:
+    """Starts each run on the next device that is free, and advances them in turns."""
+    waiting = collections.deque(runs)
+
+    def of_device(device: Mesh) -> Generator:
+        while waiting:
+            yield from waiting.popleft()(device)
+
+    in_turns(list(map(of_device, devices)))
 
 
 def in_turns(runs: Sequence[Generator]) -> None:
@@ -58,6 +103,12 @@ def in_turns(runs: Sequence[Generator]) -> None:
             if is_terminated.is_set():
                 messages.note("SIGTERM; saving the seeds that train, which --resume continues")
                 raise _sigterm.Stopped
+
+
+def _needs_more(traced: Traced, client_state: str) -> bool:
+    """Whether a run needs the host or a mesh of its own."""
+    place, _ = parsed("compare", client_state)
+    return place not in ("auto", "device") or _closures.exist() or traced.program.endswith(CALLS_HOST)
 
 
 def _is_small(cell: Cell) -> bool:

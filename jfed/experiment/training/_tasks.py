@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _machine, _origins, _stopwatch, messages, report
+from jfed import _machine, _origins, _sizes, _stopwatch, messages, report
 from jfed._distributed import _processes
 from jfed._programs._fixed import Fixed
 from jfed._storage import _formats
@@ -33,6 +33,7 @@ class Task(NamedTuple):
     fixed: Fixed
     doubts: list[messages.Doubt]  # that its checks have raised
     former: _released.Former | None  # if the folder has cells of an earlier release
+    spread: _sizes.Spread | None = None  # of seed 0, for which an accelerator compiles all seeds
 
 
 class Call(NamedTuple):
@@ -136,7 +137,9 @@ def _task(
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
         with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):
-            traced = _checks.traced(cell, goal.metric, goal.last)
+            spread = _sizes.measured(cell.clients.of_seed(0)[0]) if _machine.on_accelerator() else None
+            with _sizes.using(spread):
+                traced = _checks.traced(cell, goal.metric, goal.last)
         _start.check(cell, config, seeds)
     cell = dataclasses.replace(cell, voided=traced.voided) if traced.voided else cell
     now = Description(
@@ -151,4 +154,4 @@ def _task(
     )
     traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
-    return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None)
+    return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None, spread=spread)

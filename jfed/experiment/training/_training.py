@@ -1,6 +1,7 @@
 """Trains the seeds of a cell, and keeps what is needed for more rounds and for its final models."""
 
 import contextlib
+import dataclasses
 import functools
 import sys
 from collections.abc import Callable, Generator, Sequence
@@ -33,6 +34,7 @@ from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
 from jfed.report._tested import BY_CLIENT
 from jfed.run import client_state, rounds
+from jfed.run._together import Together
 
 _SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
 
@@ -48,11 +50,11 @@ class Goal(NamedTuple):
     client_state: str = "auto"
 
 
-def prepare(run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal) -> None:
+def prepare(run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal, *, all_seeds: int) -> None:
     """Starts to compile the rounds of a cell on other threads, if they were checked as they run, and are needed."""
     if traced.parts is None or traced.parts.stream is not None or _processes.device_count() > 1:
         return
-    if all(is_done(seed_folder(run.folder, seed), cell, goal) for seed in seeds):
+    if not unfinished(run, cell, seeds, goal) or _seeds.in_one_program(cell, traced, all_seeds, goal.client_state):
         return
     algorithm, key = traced.parts.algorithm, jax.random.key(0)
     state = jax.eval_shape(lambda: mesh.onto(algorithm.init(cell.model.init(key)), None))
@@ -74,7 +76,7 @@ def train(
     all_seeds: int,
     wait: bool,
 ) -> bool:
-    """Trains the seeds that have not finished, all with one program, and on all devices: together or one on each.
+    """Trains the seeds that have not finished, all with one program, and on all devices, or side by side if small.
 
     Args:
       run: the folder of the cell.
@@ -89,23 +91,27 @@ def train(
     Returns:
       Whether all these seeds have finished.
     """
-    are_done = all(is_done(seed_folder(run.folder, seed), cell, goal) for seed in seeds)
-    devices = [] if are_done else _seeds.own_devices(cell, traced, all_seeds, goal.client_state)
+    is_left = bool(unfinished(run, cell, seeds, goal))
+    devices = _seeds.own_devices(cell, traced, all_seeds, goal.client_state) if is_left else []
+    batch = _seeds.in_one_program(cell, traced, all_seeds, goal.client_state) if is_left else None
     places: list[Callable[[Tree], Tree]] = [lambda arrays: arrays]
     if devices:
         places = [functools.partial(mesh.replicate, mesh=device) for device in devices]
+    elif batch is not None:
+        messages.note(f"{cell.title} is too small to fill the device, so {batch.seeds} seeds train in one program")
+        cell, places = cell.with_values({"client_map": clients.waves(batch.width)}), places * batch.seeds
+        traced = dataclasses.replace(traced, parts=None)
     elif is_spread(cell):
         client_map, places[0] = over_devices(clients.lanes("auto"))
         cell = cell.with_values({"client_map": client_map})
-    parts = traced.parts or cell.made(*(_floats.of_cell if traced.has_float_arguments else _floats.of_work)(cell))
-    room, left = Room(cell), list(seeds)
+    training, left = Seeds(run, cell, traced, goal, title), list(seeds)
 
-    def rows_of(seed: int, own: report.Run, group: list[int]) -> Generator:
-        place = places[(group[0] + group.index(seed)) % len(places)]
-        _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{title}, seed {seed}"))
-        examples, start = place(room.padded(*cell.clients.of_seed(seed))), place(_start(own, cell, seed))
-        bar = f"{title}, {_words_for(group)}" if seed == group[0] else None
-        yield from _train_seed(own, cell, parts, examples, start, goal, bar, seed=seed, ahead=bool(devices))
+    def rows_of(group: dict[int, report.Run]) -> list[Generator]:
+        first, ahead = min(group, default=0), bool(devices) if batch is None else Together(batch.seeds)
+        return [
+            training.rows(seed, own, places[(first + i) % len(places)], [] if i else list(group), ahead=ahead)
+            for i, (seed, own) in enumerate(group.items())
+        ]
 
     def claimed(untried: list[int], most: int, locks: contextlib.ExitStack, waits: bool) -> dict[int, report.Run]:
         """Locks the next seeds that no other process has, and opens those that are not finished."""
@@ -114,11 +120,8 @@ def train(
             seed = untried.pop(0)
             if locks.enter_context(_folder.locked_cell(run.folder, seed, wait=waits)):
                 left.remove(seed)
-                own = _folder.open_seed(run, seed)
-                if not _processes.of_first(is_done(own.folder, cell, goal)):
+                if (own := training.opened(seed)) is not None:
                     group[seed] = own
-                elif "secret" in cell.probes:  # it may have been killed as it finished
-                    secret.forget(own)
         return group
 
     for waits in (False, True) if wait else (False,):
@@ -127,8 +130,41 @@ def train(
             with contextlib.ExitStack() as locks:
                 # Processes that wait for a seed while they train another could wait for each other.
                 group = claimed(untried, 1 if waits else len(places), locks, waits)
-                _seeds.in_turns([rows_of(seed, own, list(group)) for seed, own in group.items()])
+                _seeds.in_turns(rows_of(group))
     return not left
+
+
+class Seeds:
+    """The seeds of a cell, which share their method and so their program."""
+
+    def __init__(self, run: report.Run, cell: Cell, traced: Traced, goal: Goal, title: str):
+        self._run, self._cell, self._goal, self._title, self._room = run, cell, goal, title, Room(cell)
+        floats_of = _floats.of_cell if traced.has_float_arguments else _floats.of_work
+        self._parts = traced.parts or cell.made(*floats_of(cell))
+
+    def opened(self, seed: int) -> report.Run | None:
+        """The folder of a seed whose lock the caller holds; None if it has finished."""
+        own = _folder.open_seed(self._run, seed)
+        if not _processes.of_first(is_done(own.folder, self._cell, self._goal)):
+            return own
+        if "secret" in self._cell.probes:  # it may have been killed as it finished
+            secret.forget(own)
+        return None
+
+    def rows(
+        self, seed: int, own: report.Run, place: Callable, shown: Sequence[int], ahead: bool | Together
+    ) -> Generator:
+        """Trains a seed where `place` puts its arrays; the progress bar is for the seeds `shown`, if there are any."""
+        cell, goal = self._cell, self._goal
+        _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
+        examples, start = place(self._room.padded(*cell.clients.of_seed(seed))), place(_start(own, cell, seed))
+        bar = f"{self._title}, {_words_for(shown)}" if shown else None
+        yield from _train_seed(own, cell, self._parts, examples, start, goal, bar, seed=seed, ahead=ahead)
+
+
+def unfinished(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal) -> list[int]:
+    """Those of some seeds that have to train."""
+    return [seed for seed in seeds if not is_done(seed_folder(run.folder, seed), cell, goal)]
 
 
 def _start(run: report.Run, cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
@@ -161,7 +197,7 @@ def _train_seed(
     title: str | None,
     *,
     seed: int,
-    ahead: bool,
+    ahead: bool | Together,
 ) -> Generator:
     """Trains a seed, and pauses after each row. Without a title it shows no progress."""
     keeps = goal.keep_models or (run.folder / kept.FILE).exists()

@@ -1,0 +1,63 @@
+"""On one accelerator, the seeds of a small run share a `vmap`."""
+
+import numpy as np
+import pytest
+
+from jfed import checkpoint, clients, report, run
+from jfed._distributed import _processes
+from jfed.run import _together
+
+Y = np.arange(80) % 2
+ROWS = {"x": (np.random.default_rng(0).normal(size=(80, 6)) + Y[:, None]).astype("f4"), "y": Y}
+
+
+@pytest.fixture(autouse=True)
+def calls(pretended_gpu, monkeypatch):
+    """Pretends that there is one GPU; returns the first round of each run in each call of their program."""
+    monkeypatch.setattr(_processes, "device_count", lambda: 1)
+    seen, program = [], _together._program
+
+    def noting(algorithm, sampler, rounds, runs):
+        seen.append([first for *_, first in runs])
+        return program(algorithm, sampler, rounds, runs)
+
+    monkeypatch.setattr(_together, "_program", noting)
+    return seen
+
+
+def compared(out, **options):
+    options = {"num_clients": 4, "partition": "dirichlet:0.5", "rounds": 5, "every": 2, "seeds": 3} | options
+    return run.compare(["scaffold"], "logistic_regression", ROWS, ROWS, out=out, **options)["scaffold"]["loss"]
+
+
+def test_seeds_in_one_program_train_as_they_do_alone(tmp_path, calls):
+    alone = compared(tmp_path / "alone", client_map=clients.lanes(1), rounds=4)
+    assert not calls and len(set(np.ravel(alone))) == np.size(alone)
+    np.testing.assert_allclose(compared(tmp_path / "together", rounds=4), alone, rtol=1e-5)
+    assert calls == [[0, 0, 0], [2, 2, 2]]
+
+
+@pytest.mark.slow
+def test_seeds_that_were_saved_at_different_rounds_resume_to_the_same_bits(tmp_path, monkeypatch):
+    whole, log, logged = compared(tmp_path / "whole"), report.log, []
+
+    def interrupting(seed, row):
+        logged.append(row["round"])
+        if logged.count(4) == 2:
+            raise KeyboardInterrupt
+        log(seed, row)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(report, "log", interrupting)
+        compared(tmp_path / "parts")
+    assert sorted(checkpoint.latest(folder) for folder in (tmp_path / "parts").rglob("checkpoints")) == [2, 2, 4]
+    np.testing.assert_array_equal(compared(tmp_path / "parts", resume=True), whole)
+
+
+@pytest.mark.slow
+def test_jobs_of_one_seed_each_have_the_bits_of_the_whole_comparison(tmp_path):
+    for seed in range(3):
+        options = {"num_clients": 4, "partition": "dirichlet:0.5", "rounds": 2, "seeds": 3, "job": {"seed": seed}}
+        run.compare(["scaffold"], "logistic_regression", ROWS, ROWS, out=tmp_path / "jobs", every=2, **options)
+    found = compared(tmp_path / "jobs", rounds=2, resume=True)
+    np.testing.assert_array_equal(found, compared(tmp_path / "whole", rounds=2))
