@@ -19,34 +19,37 @@ import mesh_budgets
 import numpy as np
 import optax
 from flax import linen as nn
-from launches import Counts, Figure, counted
+from launches import Counts, Figure, counted, of_calls
 from roofline import pfl_cnn
 
-from jfed import algorithms, compress, core, local, models, report, sampling, tree
+from jfed import algorithms, compress, core, data, local, models, report, sampling, tree
 
 STEPS, BATCH, POPULATION = 5, 10, 1000
+PARTITIONS = {"equal": None, "Dirichlet(0.5)": 0.5, "Dirichlet(0.1)": 0.1}
 KEY, Shape = jax.random.key(0), jax.ShapeDtypeStruct
 
 
 def counts_of(function: Callable, *arguments: Any) -> Counts:
-    """Those of one call, in which each client takes `STEPS`."""
-    return counted(gpus.compiled(function, *arguments, target="a100", quickly=True), STEPS)
+    """Those of one call of a function without loops of unknown length."""
+    return counted(gpus.compiled(function, *arguments, target="a100", quickly=True))
 
 
-def examples_of(shape: tuple[int, ...]) -> core.Tree:
-    """The shapes of all clients' examples."""
-    rows = POPULATION * STEPS * BATCH
-    return {"x": Shape((rows, *shape), np.float32), "y": Shape((rows,), np.int32)}
+def population_of(shape: tuple[int, ...], alpha: float | None) -> core.Population:
+    """Clients of random images: equal ones, or those of a Dirichlet partition."""
+    rows = np.arange(POPULATION * STEPS * BATCH, dtype=np.int32)
+    examples = {"x": np.random.default_rng(0).random((len(rows), *shape), np.float32), "y": rows % 10}
+    if alpha is None:
+        return data.by_owner(examples, rows % POPULATION)
+    return data.by_owner(examples, data.partition.dirichlet(KEY, examples["y"], num_clients=POPULATION, alpha=alpha))
 
 
-def of_fedavg(model: models.Model, optimizer: Any, examples: core.Tree, cohort: int) -> Counts:
-    """A round with the default client map, whose cohort fits one wave."""
+def of_fedavg(model: models.Model, optimizer: Any, population: core.Population, cohort: int) -> Counts:
+    """A round with the default client map."""
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=BATCH)
     method, sampler = algorithms.fedavg(work), sampling.uniform(cohort, steps=work.steps)
-    sizes: Any = Shape((POPULATION,), np.int32)
     with gpus.tracing_for("a100"):
-        drawn = jax.eval_shape(sampler, core.Population(examples, sizes, sizes), KEY, 0)
-    return counts_of(method.round, jax.eval_shape(lambda: method.init(model.init(KEY))), drawn, KEY)
+        drawn = sampler(population, KEY, jax.numpy.int32(0))
+    return of_calls(method.round, (method.init(model.init(KEY)), drawn, KEY), quickly=True)
 
 
 def bare_vmap(model: models.Model, optimizer: Any, params: core.Tree, examples: core.Tree, rows: jax.Array) -> Any:
@@ -76,20 +79,24 @@ def in_pytorch() -> models.Model:
     return models.from_torch(module, np.ones((2, 784), np.float32), pretrained=True)
 
 
-def two_nn(optimizer: Any, budget: float, make: Callable[[], models.Model] = in_flax) -> Iterator[Figure]:
-    """A round of 1000 clients of the 2NN."""
-    model, examples = make(), examples_of((784,))
-    given = jax.eval_shape(model.init, KEY), examples, Shape((POPULATION, STEPS, BATCH), np.int32)
-    own = of_fedavg(model, optimizer, examples, POPULATION)
+def two_nn(optimizer: Any, budgets: tuple[float, ...], make: Callable = in_flax) -> Iterator[Figure]:
+    """A round of 1000 clients of the 2NN, with a budget for each of `PARTITIONS`; the `vmap` has equal clients."""
+    model, rows = make(), Shape((POPULATION, STEPS, BATCH), np.int32)
+    given = jax.eval_shape(model.init, KEY), population_of((784,), None).examples, rows
     bare = counts_of(functools.partial(bare_vmap, model, optimizer), *given)
-    yield Figure("GB moved", own.bytes / 1e9)
-    yield Figure("bytes over a bare vmap's", own.bytes / bare.bytes, budget)
-    yield Figure("waits", own.waits, STEPS + 2)
+    for (name, alpha), budget in zip(PARTITIONS.items(), budgets, strict=True):
+        own = of_fedavg(model, optimizer, population_of((784,), alpha), POPULATION)
+        yield Figure(f"{name}: GB moved", own.bytes / 1e9)
+        yield Figure(f"{name}: bytes over a bare vmap's", own.bytes / bare.bytes, budget)
+        yield Figure(f"{name}: modelled time over its", own.modelled_seconds / bare.modelled_seconds)
+        yield Figure(f"{name}: waits", own.waits, 20 if alpha is None else 250)
 
 
 def cnn() -> Iterator[Figure]:
     """A round of 50 clients of pfl-research's CNN."""
-    yield Figure("GB moved", of_fedavg(pfl_cnn(), optax.sgd(0.05), examples_of((32, 32, 3)), 50).bytes / 1e9, 18)
+    for (name, alpha), budget in zip(PARTITIONS.items(), (18, 27, 34), strict=True):
+        own = of_fedavg(pfl_cnn(), optax.sgd(0.05), population_of((32, 32, 3), alpha), 50)
+        yield Figure(f"{name}: GB moved", own.bytes / 1e9, budget)
 
 
 def top_k() -> Iterator[Figure]:
@@ -107,8 +114,8 @@ def top_k() -> Iterator[Figure]:
 
 
 PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
-    "sgd": functools.partial(two_nn, optax.sgd(0.05), 0.4),
-    "adam": functools.partial(two_nn, optax.adam(1e-3), 1.15),
+    "sgd": functools.partial(two_nn, optax.sgd(0.05), (0.4, 0.6, 0.8)),
+    "adam": functools.partial(two_nn, optax.adam(1e-3), (1.15, 1.35, 1.3)),
     "cnn": cnn,
     "top_k": top_k,
     "ring": functools.partial(mesh_budgets.ring, None, 1.15),
@@ -120,7 +127,7 @@ PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
     "cast": mesh_budgets.cast,
 }
 if importlib.util.find_spec("torch"):
-    PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), 0.4, in_pytorch)
+    PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), (0.4, 0.65, 0.85), in_pytorch)
 
 
 def main() -> None:

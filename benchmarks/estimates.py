@@ -8,9 +8,23 @@ import gpus
 import jax
 import numpy as np
 import optax
-from launches import counted
+import turns
+from launches import counted, of_calls
 
-from jfed import algorithms, clients, core, data, experiment, local, models, privacy, report, run, sampling, tree
+from jfed import (
+    algorithms,
+    clients,
+    core,
+    data,
+    experiment,
+    local,
+    models,
+    privacy,
+    report,
+    run,
+    sampling,
+    tree,
+)
 from jfed.experiments import quickstart  # type: ignore[attr-defined]
 
 MODELS: dict[str, tuple[Callable, tuple[int, ...], int]] = {  # the model, the shape of an image, the batch size
@@ -60,30 +74,34 @@ def _rounds(
 
 
 def of_quickstart(target: str, smoke: bool) -> Iterator[dict]:
-    """The programs that train and evaluate in the quickstart, with the cohorts of its first seed; each is one wave."""
+    """The programs that train and evaluate in the quickstart, with the cohorts of its first seed."""
     config, every = quickstart.Config(**(quickstart.SMOKE if smoke else {})), 10
     (train, test), key, model = data.fashion_small(), jax.random.key(0), models.two_nn()
     owner = data.partition.dirichlet(key, train["y"], num_clients=config.num_clients, alpha=config.alpha)
     population, everything = data.by_owner(train, owner), data.population(train, [len(train["y"])])
-    params, metrics = jax.eval_shape(model.init, key), models.metrics(model)
+    params, metrics = model.init(key), models.metrics(model)
     with gpus.tracing_for(target):
         work, epoch = quickstart.works(config, models.cross_entropy(model))
         fedavg = algorithms.fedavg(work, client_map=experiment.client_map(config.lanes))
 
-    sampler = sampling.uniform(config.cohort, steps=work.steps)
-    only_samples = fedavg._replace(round=lambda state, cohort, key: (state, {"steps": cohort.steps}))
-    _, drawn = run.scan_rounds(only_samples, sampler, population, (), jax.random.split(key)[1], rounds=config.rounds)
-    federated = _rounds(target, model, fedavg, sampler, population, every)
-    alone, everyone = algorithms.fedavg(epoch, client_map=clients.lanes(1)), sampling.full(steps=epoch.steps)
-    centralised = _rounds(target, model, alone, everyone, everything, config.centralised_epochs)
-    on_test = gpus.compiled(functools.partial(run.evaluate, metrics), params, test, target=target)
-    on_clients = gpus.compiled(functools.partial(run.evaluate_clients, metrics), params, population, target=target)
-    calls = config.rounds // every
+    def of_run(method: core.Algorithm, sampler: core.Sampler, clients: core.Population, rounds: int, every: int) -> Any:
+        def stretch(state: core.Tree, examples: core.Tree, start: jax.Array) -> core.Tree:
+            given = clients._replace(examples=examples), state, jax.random.split(key)[1]  # whose sizes can be read
+            return run.scan_rounds(method, sampler, *given, rounds=every, start=start)
+
+        calls = [(method.init(params), clients.examples, t) for t in np.arange(0, rounds, every, dtype=np.int32)]
+        return np.array(of_calls(stretch, *calls, target=target, donate=[0]))
+
+    def of_evaluation(function: Callable, examples: core.Tree) -> np.ndarray:
+        return np.array(of_calls(functools.partial(function, metrics), (params, examples), target=target))
+
+    alone, epochs = algorithms.fedavg(epoch, client_map=clients.lanes(1)), config.centralised_epochs
+    evaluations = config.rounds // every + 2  # also round 0, and the baseline
     parts = {
-        "FedAvg": calls * np.array(counted(federated, drawn["steps"].max(1), common=drawn["steps"].min(1))),
-        "centralised baseline": np.array(counted(centralised, epoch.steps(everything.size))),
-        "evaluation on the test set": (calls + 2) * np.array(counted(on_test)),  # also round 0, and the baseline
-        "evaluation of clients": np.array(counted(on_clients, -(-population.size.max() // 32))),
+        "FedAvg": of_run(fedavg, sampling.uniform(config.cohort, steps=work.steps), population, config.rounds, every),
+        "centralised baseline": of_run(alone, sampling.full(steps=epoch.steps), everything, epochs, epochs),
+        "evaluation on the test set": evaluations * of_evaluation(run.evaluate, test),
+        "evaluation of clients": of_evaluation(run.evaluate_clients, population),
     }
     for part, (kernels, waits, *_) in (parts | {"all": np.sum(list(parts.values()), 0)}).items():
         yield {"part": part, "kernels": f"{kernels:,.0f}", "waits of the host": f"{waits:,.0f}"}
@@ -95,13 +113,20 @@ def of_steps(target: str, smoke: bool) -> Iterator[dict]:
     for name in ("2NN",) if smoke else ("2NN", "ResNet-18"):
         model, work, population = _task(name, 100)
         method = algorithms.fedavg(work, client_map=clients.waves(width))
-        program = _rounds(target, model, method, sampling.uniform(width, steps=work.steps), population, 1)
-        kernels, waits, *_ = np.subtract(counted(program, steps), counted(program, 0)) / steps
+        state = method.init(model.init(jax.random.key(0)))
+        few = data.population(tree.zeros(jax.eval_shape(tree.take, population.examples, np.arange(width))), [1] * width)
+        cohort = core.make_cohort(few, jax.numpy.arange(width), steps=work.steps)
+        cohorts = [cohort._replace(steps=n * cohort.steps) for n in (steps, 0)]
+        with gpus.tracing_for(target):
+            program = turns.Program(method.round, state, cohorts[0], jax.random.key(0))
+        compiled = gpus.compiled(program.numbered, state, cohorts[0], jax.random.key(0), target=target)
+        long, empty = (counted(compiled, program.measured((state, cohort, jax.random.key(0)))) for cohort in cohorts)
+        kernels, waits, *_ = np.subtract(long, empty) / steps
         *_, batch_size = MODELS[name]
         rows = np.zeros((steps, width, batch_size), np.int32)
         given = jax.eval_shape(model.init, jax.random.key(0)), population.examples, rows, steps
         plain = gpus.compiled(functools.partial(plain_steps, model), *given, target=target)
-        of_plain = counted(plain, waves=1).kernels - counted(plain, waves=0).kernels - 1  # less the loop's predicate
+        of_plain = counted(plain, all_turns=1).kernels - counted(plain, all_turns=0).kernels - 1  # less its predicate
         yield {"model": name, "kernels": kernels, "plain vmap": of_plain, "ratio": kernels / of_plain, "waits": waits}
 
 
@@ -111,7 +136,7 @@ def of_memory(target: str, smoke: bool) -> Iterator[dict]:
 
     def noting_width(*given: Any) -> tuple[core.Tree, core.Tree]:
         widths.append(clients.width.choose(*given))
-        return clients.waves(widths[-1])(*given)
+        return clients.lanes("auto")(*given)
 
     for name, kind, cohort in ROUNDS[:1] if smoke else ROUNDS:
         count = max(cohort, 100)

@@ -2,26 +2,29 @@
 
 These are estimates: a sort or a call of cuBLAS or cuDNN counts as one kernel; nothing is autotuned, joined into CUDA
 graphs or kept in a cache. The host waits for the predicate of each conditional, and for that of each turn of a loop of
-unknown length.
+unknown length. The turns of such a loop are measured (`turns.py`), and one that was not is an error.
 
 In the modelled time of an A100, a kernel takes its launch, the time to move its bytes, or that of its matrix products
-at the peak rate, whichever is longest. Other arithmetic is free. Collectives take turns on one link, beside the kernels
-that XLA has scheduled between their start and their end, and take no bandwidth of the memory.
+and convolutions at the peak rate, whichever is longest. Other arithmetic is free. Collectives take turns on one link,
+beside the kernels that XLA has scheduled between their start and their end, and take no bandwidth of the memory.
 """
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+import gpus
 import numpy as np
+import turns
 
 LAUNCH, WAIT, LATENCY = 2.5e-6, 15e-6, 15e-6  # assumed seconds; the last of a collective
 LINK = 240e9  # assumed bytes a second between devices
 PEAK = {16: 312e12, 32: 156e12}  # FLOP/s of an A100's products, by the bits of their operands
 BANDWIDTH = 2039e9  # bytes a second of an A100's memory
 
-_KERNELS = set("fusion custom-call copy copy-start sort scatter convolution dot".split())
+_KERNELS = set("fusion fusion-start custom-call copy copy-start sort scatter convolution dot".split())
+_FUSIONS = "fusion", "fusion-start"  # the second runs beside other kernels
 _COLLECTIVES = set("all-gather all-reduce all-to-all collective-permute reduce-scatter".split())
 _NAME = re.compile(r"%[\w.-]+")
 _READS_A_PART = {"dynamic-slice", "gather"}
@@ -60,23 +63,51 @@ _Body = dict[str, _Instruction]
 """A computation's instructions by their names; the last is its result."""
 
 
-def counted(program: Any, steps: Any = 0, waves: int = 1, common: Any = None, group: int = 1) -> Counts:
-    """Counts what one call does; of a conditional, the branch with the most.
+def of_calls(function: Callable, *calls: tuple, target: str = "a100", **options: Any) -> Counts:
+    """Compiles a function for a GPU, measures its loops on the CPU, and counts what some calls do together.
 
     Args:
-      program: compiled for a GPU. If its clients train on shared weights, none may be too long for that.
-      steps: the local steps of the longest client of each wave that the call runs, or one number for all.
-      waves: turns of any other loop of unknown length, which in a round is that over waves.
-      common: the local steps of the shortest client of each wave; by default all clients take `steps`.
-      group: the number of devices in a collective.
+      function: what to count.
+      *calls: the arguments of each, of the same types.
+      target: as in `gpus.compiled`.
+      **options: others of that function.
 
     Returns:
       The counts.
     """
-    bodies = _parsed(program.as_text())
-    loops = [op for body in bodies.values() for op in body.values() if op.kind == "while"]
-    turns = _turns(list(map(_scope, loops)), np.asarray(steps), np.asarray(steps if common is None else common))
-    return Counts(*map(float, _of_body(bodies, "ENTRY", lambda loop: turns.get(_scope(loop), waves), group)))
+    with gpus.tracing_for(target):
+        program = turns.Program(function, *calls[0])
+    compiled = gpus.compiled(program.numbered, *calls[0], target=target, **options)
+    return Counts(*(len(calls) * x for x in counted(compiled, program.measured(*calls))))
+
+
+def counted(
+    program: Any, measured: turns.Turns | None = None, *, group: int = 1, all_turns: int | None = None
+) -> Counts:
+    """Counts what one call does on average.
+
+    Args:
+      program: compiled for a GPU.
+      measured: its turns. Without them, the branch with the most counts for a conditional.
+      group: the number of devices in a collective.
+      all_turns: of every loop of unknown length, for a program whose caller decides them.
+
+    Returns:
+      The counts.
+
+    Raises:
+      ValueError: if the turns of a loop are not known.
+    """
+
+    def values_of(op: _Instruction) -> Mapping[int, float] | None:
+        number = re.search(rf'{turns.NAME}(\d+)\)*/(?:while|cond)"', op.rest)
+        if measured is not None and number is not None:
+            return measured[int(number[1])]
+        if op.kind == "while" and all_turns is None:
+            raise ValueError(f"The turns of a loop were not measured: {re.findall('op_name=(.*?) ', op.rest)}")
+        return {0: 1, 1: all_turns or 0} if op.kind == "while" else None
+
+    return Counts(*map(float, _of_body(_parsed(program.as_text()), "ENTRY", values_of, group)))
 
 
 def _parsed(text: str) -> dict[str, _Body]:
@@ -103,28 +134,11 @@ def _size(shape: str) -> int:
     return sum(bits * math.prod(lengths) // 8 for bits, lengths in _arrays(shape))
 
 
-def _scope(loop: _Instruction) -> str:
-    """The name that a client map has given to a loop, or ""."""
-    named = re.search(r'((?:unmasked/)?\w+)/while"', loop.rest)
-    return named[1] if named else ""
-
-
-def _turns(scopes: list[str], steps: np.ndarray, common: np.ndarray) -> dict[str, float]:
-    """The mean turns of the loops of client maps, by their names."""
-    turns, left = {"on_shared_weights": steps, "long_clients": np.zeros(())}, steps
-    for prefix in ("unmasked/blocks_of_", "blocks_of_"):
-        for scope in {scope for scope in scopes if scope.startswith(prefix)}:
-            length = int(scope.removeprefix(prefix))
-            turns[scope] = (common if "unmasked" in scope else left) // length
-            left = left - turns[scope] * length
-    return {scope: float(np.mean(count)) for scope, count in (turns | {"single_steps": left}).items()}
-
-
-def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], float], group: int) -> np.ndarray:
-    """The `Counts` of a computation, as an array."""
+def _of_body(bodies: dict[str, _Body], name: str, values_of: Callable, group: int) -> np.ndarray:
+    """The `Counts` of a computation, as an array; `values_of` tells how often a predicate had each value."""
 
     def called(op: _Instruction, *attributes: str) -> list[np.ndarray]:
-        return [_of_body(bodies, x, turns_of, group) for attribute in attributes for x in _names(op.rest, attribute)]
+        return [_of_body(bodies, x, values_of, group) for attribute in attributes for x in _names(op.rest, attribute)]
 
     total, wait = np.array(Counts()), np.array(Counts(waits=1, modelled_seconds=WAIT))
     arrivals: dict[str, float] = {}  # the modelled times at which collectives end
@@ -139,9 +153,18 @@ def _of_body(bodies: dict[str, _Body], name: str, turns_of: Callable[[Any], floa
         elif op.kind == "while":
             test, body = called(op, "condition", "body")
             known = re.search(r'known_trip_count":\{"n":"(\d+)"', op.rest)
-            total += int(known[1]) * body if known else turns_of(op) * body + (turns_of(op) + 1) * (test + wait)
+            if known:
+                total += int(known[1]) * body
+            else:
+                values = values_of(op)
+                mean_turns = values[1] / max(values[0], 1)
+                total += mean_turns * body + (mean_turns + 1) * (test + wait)
         elif op.kind == "conditional":
-            total += wait + np.max(called(op, "branch_computations", "true_computation", "false_computation"), 0)
+            branches, values = called(op, "branch_computations", "false_computation", "true_computation"), values_of(op)
+            if values is None:
+                total += wait + np.max(branches, 0)
+            else:
+                total += wait + sum(n * branches[i] for i, n in values.items()) / max(sum(values.values()), 1)
         elif op.kind in ("call", "async-start"):
             total += sum(called(op, "to_apply", "calls"))
         elif op.kind in _KERNELS:
@@ -164,9 +187,11 @@ def _sent(bodies: dict[str, _Body], body: _Body, op: _Instruction, group: int) -
 
 
 def _seconds_of_products(bodies: dict[str, _Body], body: _Body, op: _Instruction) -> float:
-    if op.kind == "fusion":
+    if op.kind in _FUSIONS:
         inner = bodies[_names(op.rest, "calls")[0]]
         return sum(_seconds_of_products(bodies, inner, x) for x in inner.values())
+    if labels := re.search(r"dim_labels=\w+_(\w+)->", op.rest):
+        return _seconds_of_convolution(body, op, labels[1].index("o"))
     summed = re.search(r"lhs_contracting_dim\w*\W+([\d\",]*)", op.rest)
     if summed is None:
         return 0.0
@@ -175,9 +200,20 @@ def _seconds_of_products(bodies: dict[str, _Body], body: _Body, op: _Instruction
     return 2 * terms * math.prod(result) / PEAK.get(bits, PEAK[32])
 
 
+def _seconds_of_convolution(body: _Body, op: _Instruction, outputs: int) -> float:
+    """Of cuDNN's forward or backward kernel; `outputs` is the axis of the kernel with the output channels."""
+    first, second, own = (_arrays(x.shape)[0] for x in (body[op.operands[0]], body[op.operands[1]], op))
+    result, kernel = own, second
+    if "convBackwardInput" in op.rest:
+        result = first
+    elif "convBackwardFilter" in op.rest:
+        result, kernel = second, own
+    return 2 * math.prod(result[1]) * math.prod(kernel[1]) / kernel[1][outputs] / PEAK.get(first[0], PEAK[32])
+
+
 def _moved(bodies: dict[str, _Body], body: _Body, kernel: _Instruction) -> int:
     """The bytes that a kernel reads and writes."""
-    if kernel.kind == "fusion":
+    if kernel.kind in _FUSIONS:
         fused = bodies[_names(kernel.rest, "calls")[0]]
         inputs = [name for name, op in fused.items() if op.kind == "parameter"]
         return sum(_read(fused, name) for name in inputs) + _written(fused, list(fused.values())[-1])

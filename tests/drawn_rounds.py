@@ -1,11 +1,11 @@
-"""Draws rounds from the names of `compare`, compiles them for an A100, and lists the costliest first. Nothing runs.
+"""Draws rounds from the names of `compare`, compiles them for an A100, and lists the costliest first.
 
     python tests/drawn_rounds.py --seed 0
     python tests/drawn_rounds.py --seed 0 --only 3 7 --hlo programs/
 
 50 of 200 clients take five steps of ten images. Counts are over those of FedAvg as a bare `vmap` of the same model,
-which never waits. A loop of unknown length, other than that over local steps, counts one turn. A draw that is refused
-loses its aggregator, privacy and uplink, one after another. benchmarks/gpus.py says how to install the compiler.
+which never waits. A draw that is refused loses its aggregator, privacy and uplink, one after another.
+benchmarks/gpus.py says how to install the compiler.
 """
 
 import argparse
@@ -24,9 +24,10 @@ import gpus
 import jax
 import numpy as np
 import optax
+import turns
 from launches import counted
 
-from jfed import report
+from jfed import _sizes, report
 from jfed.compress import words
 from jfed.experiment import _by_name, profiling, registry
 from jfed.run.rounds import sampled_round
@@ -47,13 +48,14 @@ def compiled(function, *arguments, donate=()):
 
 
 def round_of(method, model, **parts):
-    """The program of a round; a `ValueError` if `compare` would refuse it."""
+    """The program of a round, and its turns; a `ValueError` if `compare` would refuse it."""
     with gpus.tracing_for("a100"):
         cell = profiling._cell(model, "fashion_small", method, CLIENTS | parts)
         made = cell.made()
-        state = jax.eval_shape(lambda: made.algorithm.init(cell.model.init(KEY)))
-    function = functools.partial(sampled_round, made.algorithm, made.sampler)
-    return compiled(function, state, cell.clients.of_seed(0)[0], KEY, np.int32(0), donate=[0])
+        arguments = made.algorithm.init(cell.model.init(KEY)), cell.clients.of_seed(0)[0], KEY, np.int32(0)
+        with _sizes.using(_sizes.measured(arguments[1])):
+            program = turns.Program(functools.partial(sampled_round, made.algorithm, made.sampler), *arguments)
+    return compiled(program.numbered, *arguments, donate=[0]), program.measured(arguments)
 
 
 @functools.cache
@@ -86,8 +88,8 @@ def main():
     options, rows = parser.parse_args(), []
     warnings.simplefilter("ignore")
     for number in options.only:
-        given, program = drawn(options.seed, number)
-        own, bare = counted(program, budgets.STEPS), plain(given["model"])
+        given, (program, measured) = drawn(options.seed, number)
+        own, bare = counted(program, measured), plain(given["model"])
         row = {"number": number, "round": " ".join(given.values()), "bytes": own.bytes / bare.bytes, "waits": own.waits}
         rows.append(row | {"kernels": own.kernels, "modelled time": own.modelled_seconds / bare.modelled_seconds})
         print(*(round(x, 2) if isinstance(x, float) else x for x in rows[-1].values()), file=sys.stderr)

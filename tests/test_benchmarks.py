@@ -1,5 +1,6 @@
 """Benchmarks still run; what they measure is in docs/results/. test_calls.py compares them with jfed by default."""
 
+import importlib
 import json
 import os
 import re
@@ -7,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -180,3 +182,22 @@ def test_whole_jobs_first_rounds_and_drawn_layers_are_timed_beside_pytorch():
     pytest.importorskip("torchvision")
     assert "compiling" in smoke("whole_job.py") and "text_cnn" in smoke("first_round.py")
     assert "a millisecond" in smoke("layer_search.py")
+
+
+def test_the_turns_of_loops_are_measured_and_a_loop_that_was_not_is_an_error(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "benchmarks")
+    launches, turns = importlib.import_module("launches"), importlib.import_module("turns")
+
+    def loops(x, n):
+        def outer(i, x):
+            return jax.lax.fori_loop(0, i, lambda j, x: jax.lax.cond(j % 3 == 0, jax.numpy.sin, jax.numpy.cos, x), x)
+
+        return jax.jit(lambda x: jax.lax.fori_loop(0, n, outer, x))(x)
+
+    program = turns.Program(loops, 1.0, 5)
+    measured = program.measured((1.0, 5))
+    assert [dict(measured[number]) for number in range(3)] == [{1: 5, 0: 5}, {1: 10, 0: 5}, {1: 5, 0: 1}]
+    compiled = jax.jit(program.numbered).lower(1.0, 5).compile()
+    assert launches.counted(compiled, measured).waits == 10 + 15 + 6
+    with pytest.raises(ValueError, match="not measured"):
+        launches.counted(compiled)
