@@ -4,7 +4,6 @@ A compiled round gets the sizes of its clients as arguments, so whoever starts i
 `Spread`. Any spread gives the same results, up to rounding.
 """
 
-import collections
 import contextlib
 import dataclasses
 from typing import Any, NamedTuple
@@ -29,10 +28,9 @@ _ASSUMED = (0.15, 0.5, 0.63, 0.88, 1.24, 1.57, 1.9, 2.24, 2.59, 2.96, 3.34, 3.74
 """Where sizes cannot be read: those of a log-normal distribution with sigma = 0.5."""
 
 _MOST = 2**14  # clients whose sizes are sorted
-_ALIKE = 1.5  # the ratio up to which the sizes of two populations share their programs
+_EQUAL = 0.1  # the deviation of sizes over their mean, below which clients count as equal
 
 _current = jax.make_user_context(default_value=None)  # of JAX, so that it keeps the traces of different spreads apart
-_earlier: collections.deque[tuple[int, Spread]] = collections.deque(maxlen=64)  # with the numbers of clients
 
 
 def mean_size(population: Any) -> int:
@@ -59,21 +57,20 @@ def measured(population: Any) -> Spread | None:
 
 
 def of_run(population: Any) -> Spread | None:
-    """The spread with which a run is compiled: that of an outer run, of an earlier population like it, or its own.
+    """The spread with which a run is compiled: that of an outer run, or the nearest of a few gamma distributions.
 
-    So the seeds of a partition share one program.
+    So the partitions of most seeds share one program.
     """
-    if _current.value is not None:
-        return _current.value
-    own = measured(population)
+    own = measured(population) if _current.value is None else None
     if own is None:
-        return None
-    clients = len(population.size)
-    for count, spread in _earlier:
-        if count == clients and _are_alike(spread, own, clients):
-            return spread
-    _earlier.append((clients, own))
-    return own
+        return _current.value
+    from scipy.special import gammainccinv
+
+    sizes = np.asarray(population.size)[:: -(-len(population.size) // _MOST)]
+    if sizes.std() < _EQUAL * sizes.mean():
+        return own._replace(relative=(1.0,) * len(SHARES))
+    shape = 2.0 ** round(np.log2(sizes.mean() ** 2 / sizes.var()))
+    return own._replace(relative=tuple(round(float(x), 3) for x in gammainccinv(shape, SHARES) / shape))
 
 
 def using(spread: Spread | None) -> contextlib.AbstractContextManager:
@@ -90,10 +87,3 @@ def typical(population: Any) -> np.ndarray:
 def kept(drawn: Any, before: Any) -> Any:
     """A new `Drawn` of a cohort, with what the one before it knows of the clients' steps."""
     return dataclasses.replace(drawn, usual_steps=before.usual_steps, typical_steps=before.typical_steps)
-
-
-def _are_alike(first: Spread, second: Spread, clients: int) -> bool:
-    """Compares how far the larger sizes are above the mean, without the few largest clients."""
-    usual = [i for i, share in enumerate(SHARES) if min(4 / clients, 1 / 4) <= share <= 1 / 4]
-    low, high = sorted(max(float(np.mean([spread.relative[i] for i in usual])) - 1, 0.0) for spread in (first, second))
-    return high <= _ALIKE * low and first.mean == second.mean

@@ -110,8 +110,10 @@ def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) 
     if _validate.is_concrete(clients.steps):
         return lax.fori_loop(first, int(np.max(clients.steps, initial=0)), masked, carry)
     length, longest = _block_length(step, carry, clients), longest_of(clients.steps)
+    if length == 1 and not np.ndim(clients.steps):
+        return lax.fori_loop(first, clients.steps, step, carry)
     if length == 1:
-        return lax.fori_loop(first, longest, masked if np.ndim(clients.steps) else step, carry)
+        return lax.fori_loop(first, longest, masked, carry)
 
     def block(number: jax.Array, carry: Tree) -> Tree:
         return lax.fori_loop(0, length, lambda i, carry: masked(first + number * length + i, carry), carry)
@@ -149,5 +151,7 @@ def _block_length(step: Callable, carry: Tree, clients: Cohort) -> int:
     if not _machine.host_runs_loops():
         return 1
     cost = _modelled_time.Cost(lambda _, t, carry: step(t, carry), (), jnp.zeros((), clients.steps.dtype), carry)
+    if cost.has_effects:  # which no mask would undo
+        return 1
     longest = _modelled_time.typical_cohorts(clients, np.size(clients.steps))[:, 0]
     return _modelled_time.block_length(longest.tolist(), cost.seconds(1))

@@ -67,7 +67,11 @@ class Cost:
 
     def __init__(self, function: Callable, shared: Tree, *arguments: Tree):
         program = jax.make_jaxpr(lambda *arguments: function(shared, *arguments))(*arguments)
-        kernels = _launches.kernels(program, [True] * len(program.in_avals))
+        self.has_effects = bool(program.effects)
+        try:
+            kernels = _launches.kernels(program, [True] * len(program.in_avals))
+        except Exception:  # as for a `Ref`; the estimate only shapes the program, so one pass over its inputs will do
+            kernels = [_launches.Kernel(1, 0, tree.nbytes(arguments), 0)]
         self._kernels, self._device = np.array(kernels, float).reshape(-1, 4).T, device()
 
     def seconds(self, width: int) -> float:

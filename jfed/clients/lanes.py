@@ -63,7 +63,7 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
         if lane_count == 1:
             return waves(lane_count)(work, shared, clients)
         clients = _accelerators.at_once(clients, lane_count)
-        step = jax.vmap(work.step, (None, 0, 0, 0))
+        step = jax.vmap(_promoting(work.step) if _machine.on_accelerator() else work.step, (None, 0, 0, 0))
         some = _modelled_time.exchanged(lane_count)
         start = over_lanes(work.start, (None, 0), some)
         finish = over_lanes(work.finish, (None, 0, 0), some)
@@ -169,6 +169,11 @@ def waves(width: int) -> ClientMap:
         return _in_waves(train, clients, at_once, (tree.zeros(kept, (count,)), tree.zeros(added)))
 
     return map_fn
+
+
+def _promoting(step: Callable) -> Callable:
+    """The same step, whose results may have narrower dtypes than its carry, as they may behind the mask of a wave."""
+    return lambda shared, client, carry, t: tree.select(jnp.asarray(True), step(shared, client, carry, t), carry)
 
 
 def _in_waves(train: Callable, clients: Cohort, width: int, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
@@ -327,8 +332,8 @@ def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]
     choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
     with _choices.convolutions(choice.convolutions):
         most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))
-        if most == 1:
-            return [Schedule(1)]
+        if most == 1 or (most == clients.ids.shape[0] and _validate.is_concrete(clients.steps)):
+            return [Schedule(most)]  # a single wave of known length can be differentiated in reverse
         at_most = _accelerators.at_once(clients, most)
         ranked = list(_modelled_time.Round(work, shared, at_most, count).ranked(most))
         if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:

@@ -16,7 +16,7 @@ import jfed
 from jfed import _machine, aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
-from jfed.clients import cores, lanes, sharded, vectorised, waves
+from jfed.clients import _modelled_time, cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import _works
 from jfed.experiment._released._checksums import described
@@ -78,9 +78,26 @@ def test_the_runs_of_a_vmap_share_the_length_of_their_loop():
     assert train(cohorts)[0][1].tolist() == [31 * i for i in range(7)]
 
 
-def test_a_step_may_return_a_narrower_dtype_than_its_carry_has():
+@pytest.mark.parametrize("length", [1, 3])
+def test_single_clients_of_several_runs_take_their_own_steps(monkeypatch, length):
+    monkeypatch.setattr(_modelled_time, "block_length", lambda *given: length)
+    cohorts = jax.tree.map(lambda *each: np.stack(each), cohort_of([2]), cohort_of([5]))
+    counting = HASHING._replace(step=lambda shared, client, carry, t: carry + 1)
+    assert jax.vmap(functools.partial(waves(1), counting, ()))(cohorts)[0].tolist() == [[2], [5]]
+
+
+def test_a_single_client_has_no_side_effect_after_its_last_step():
+    seen = []
+    work = HASHING._replace(step=lambda shared, client, carry, t: jax.debug.callback(seen.append, t) or carry)
+    jax.block_until_ready(jax.jit(functools.partial(waves(1), work, ()))(cohort_of([3])))
+    jax.effects_barrier()
+    assert sorted(seen) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("client_map", [vectorised(), lanes(2)])
+def test_a_step_may_return_a_narrower_dtype_than_its_carry_has(client_map):
     work = HASHING._replace(start=lambda shared, client: jnp.float32(0), step=lambda shared, client, carry, t: t)
-    assert vectorised()(work, (), cohort_of([3, 3]))[0].tolist() == [2, 2]
+    assert client_map(work, (), cohort_of([3, 3]))[0].tolist() == [2, 2]
 
 
 def test_a_cohort_that_is_not_traced_has_a_loop_of_known_length():

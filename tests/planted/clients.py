@@ -39,6 +39,13 @@ FAULTS = [
         "tests/clients/test_accelerators.py -k plain_loop",
     ),
     Fault(
+        "a single client takes the steps of another run's",
+        "jfed/clients/_accelerators.py",
+        "lax.fori_loop(first, clients.steps, step, carry)",
+        "lax.fori_loop(first, longest, step, carry)",
+        "tests/clients/test_accelerators.py -k take_their_own_steps",
+    ),
+    Fault(
         "the width ignores examples",
         "jfed/clients/_accelerators.py",
         "(memory / runs - common)",

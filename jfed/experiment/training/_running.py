@@ -60,6 +60,7 @@ def _on_free_devices(call: Call, runs: Mapping[int, report.Run]) -> None:
     """Trains the small runs of all cells, each on the next accelerator that is free."""
     tasks = {place: call.tasks[place] for place in runs}
     tasks = {place: task for place, task in tasks.items() if not (task.cell.tune or task.cell.grid or task.former)}
+    tasks = {place: task for place, task in tasks.items() if task.description.begun_in > _released.LAST_FORMAT}
     if len(tasks) < 2 or not _machine.on_accelerator() or _processes.device_count() == 1:
         return
     for spread in dict.fromkeys(task.spread for task in tasks.values()):  # a thread has one at a time
@@ -80,11 +81,15 @@ def _on_free_devices(call: Call, runs: Mapping[int, report.Run]) -> None:
 
 def _alone(task: Task, run: report.Run, seeds: _training.Seeds, seed: int, device: Mesh) -> Generator:
     """Trains a seed on a device, unless another process has it, and pauses after each row."""
-    with _doubts.kept(run.folder, writer=run.writer), task.fixed.declared(), contextlib.ExitStack() as locks:
+    doubts = _doubts.kept(run.folder, writer=run.writer)
+    with doubts as paused, task.fixed.declared(), contextlib.ExitStack() as locks:
         if locks.enter_context(_folder.locked_cell(run.folder, seed, wait=False)) and (own := seeds.opened(seed)):
             shows_progress = device.devices.flat[0] == _processes.devices()[0]
             place = functools.partial(mesh.replicate, mesh=device)
-            yield from seeds.rows(seed, own, place, [seed] if shows_progress else [], ahead=True)
+            with contextlib.closing(seeds.rows(seed, own, place, [seed] if shows_progress else [], ahead=True)) as rows:
+                for _ in rows:
+                    with paused():  # the warnings of other runs are not its own
+                        yield
 
 
 def _prepare(call: Call, runs: Mapping[int, report.Run], places: Sequence[int]) -> None:

@@ -73,7 +73,12 @@ def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) ->
     has_room = 2 * runs * tree.nbytes(population) < _machine.device_memory() / 4  # the program stacks them
     if parts.stream is not None or is_large(state) or not has_room:
         return None
-    jax.eval_shape(functools.partial(sampled_round, *parts[:2]), state, population, jax.random.key(0), jnp.int32(0))
+    of_seed = jax.eval_shape(lambda *given: given, state, population, jax.random.key(0), jnp.int32(0))
+    of_all = jax.tree.map(lambda x: jax.ShapeDtypeStruct((runs, *x.shape), x.dtype), of_seed)
+    try:
+        jax.eval_shape(jax.vmap(functools.partial(sampled_round, *parts[:2])), *of_all)
+    except Exception:  # an operation without a rule for `vmap`; the round itself has passed its checks
+        return None
     return Batch(runs, min(filter(None, widths))) if widths and all(widths) else None
 
 
