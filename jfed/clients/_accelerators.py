@@ -108,7 +108,7 @@ def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) 
     if not _machine.on_accelerator():
         return lax.fori_loop(first, jnp.max(clients.steps, initial=0), masked, carry)
     if _validate.is_concrete(clients.steps):
-        return lax.fori_loop(first, int(np.max(clients.steps, initial=0)), masked, carry)
+        return lax.fori_loop(first, int(np.asarray(clients.steps).max(initial=0)), masked, carry)
     length, longest = _block_length(step, carry, clients), longest_of(clients.steps)
     if length == 1 and not np.ndim(clients.steps):
         return lax.fori_loop(first, clients.steps, step, carry)

@@ -101,7 +101,8 @@ def test_a_step_may_return_a_narrower_dtype_than_its_carry_has(client_map):
 
 
 def test_a_cohort_that_is_not_traced_has_a_loop_of_known_length():
-    assert loops(lambda: lanes("auto")(HASHING, (), cohort_of(STEPS))) == [37]
+    cohort = jax.tree.map(jnp.asarray, cohort_of(STEPS))
+    assert loops(lambda: lanes("auto")(HASHING, (), cohort)) == [37]
 
 
 @pytest.mark.parametrize(("backend", "size", "expected"), [("gpu", 26, [13]), ("gpu", 1, []), ("tpu", 1, [])])
