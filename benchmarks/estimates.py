@@ -108,10 +108,10 @@ def of_quickstart(target: str, smoke: bool) -> Iterator[dict]:
 
 
 def of_steps(target: str, smoke: bool) -> Iterator[dict]:
-    """A local step of eight clients at once, as the mean of 80, beside that of a plain `vmap`."""
-    width, steps = 8, 80
+    """A local step of eight clients at once, as the mean of several, beside that of a plain `vmap`."""
+    width = 8
     for name in ("2NN",) if smoke else ("2NN", "ResNet-18"):
-        model, work, population = _task(name, 100)
+        (model, work, population), steps = _task(name, 100), 80 if name == "2NN" else 1  # the CPU takes them too
         method = algorithms.fedavg(work, client_map=clients.waves(width))
         state = method.init(model.init(jax.random.key(0)))
         few = data.population(tree.zeros(jax.eval_shape(tree.take, population.examples, np.arange(width))), [1] * width)

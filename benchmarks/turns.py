@@ -1,8 +1,8 @@
 """Measures how often the loops and branches of a program run, so that no count depends on a guess.
 
 `numbered` gives each loop of unknown length and each conditional a name that survives compilation for a GPU.
-`measured` runs the same program on the CPU, and counts the values of each predicate. XLA drops all that no predicate
-depends on, so that is quick even for a large model.
+`measured` runs the same program on the CPU, and counts the values of each predicate. XLA drops much of what no
+predicate depends on, but a deep model may train in full.
 """
 
 import collections
