@@ -328,7 +328,16 @@ def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tup
 
 
 def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]:
-    """The client maps that fit an accelerator, by their modelled time; a winner of `jfed check` comes first."""
+    """The client maps that fit an accelerator, by their modelled time; a winner of `jfed check` comes first.
+
+    Args:
+      work: of one client.
+      shared: the inputs that all clients share.
+      clients: the cohort; its shapes and `drawn` decide.
+
+    Returns:
+      At least one schedule; the first is the default.
+    """
     choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
     with _choices.convolutions(choice.convolutions):
         most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))
@@ -344,7 +353,17 @@ def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]
 
 
 def wave_for_runs(work: ClientWork, shared: Tree, clients: Cohort, runs: int) -> int | None:
-    """The width of waves by which some runs in a `vmap` take clearly less modelled time than one after another."""
+    """Chooses the width of waves for several runs that share a `vmap`.
+
+    Args:
+      work: of one client.
+      shared: the inputs that all clients of one run share.
+      clients: the cohort of one run.
+      runs: their number.
+
+    Returns:
+      The width; None unless the runs fit and take clearly less modelled time than one after another.
+    """
     count, held = _accelerators.usual_count(clients), _held(work, shared, clients)
     most = _accelerators.width_for(work, shared, clients, held, runs)
     at_most = _accelerators.at_once(clients, most)

@@ -24,7 +24,7 @@ class _Run:
     arguments: tuple[Population, Tree, jax.Array, int]  # its clients, state and key, and the rounds completed
     stretches: list[int]  # the rounds of those that are left
     spread: _sizes.Spread | None
-    moment: Moment | None = None  # that nobody has asked for yet
+    moment: Moment | None = None  # computed, but not yet yielded
 
     def program(self) -> tuple:
         """What decides the program of its next stretch."""

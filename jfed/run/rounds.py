@@ -58,6 +58,7 @@ def scan_rounds(
 
     It compiles once for each algorithm, sampler, report, `rounds`, `every` and shape of the population. Make these
     objects outside your loop; if a variable that they read has changed, such as the weight of a loss, make them anew.
+    On an accelerator, a population whose sizes are much more or less unequal compiles anew.
     Metrics may be made anywhere. Without a report it can be vmapped over keys, states and the hyperparameters of an
     algorithm.
 
