@@ -7,6 +7,7 @@
     six      modelled times of those jobs, by the default and by the lanes with the fewest steps
     lstm     bytes of a round of the Shakespeare script with its LSTM
     readme   README's FedAvg with three seeds, beside plain JAX with its seeds in a `vmap`
+    repaid   the rounds after which shared weights, and blocks of steps, have repaid their compilation
     drawn    the default client map over the best one by hand, in twenty jobs that are drawn at random
 
 All products go to cuBLAS. benchmarks/launches.py says what is counted, and what a modelled time assumes.
@@ -21,6 +22,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 os.environ |= {"JAX_PLATFORMS": "cpu", "JAX_SKIP_CUDA_CONSTRAINTS_CHECK": "1"}
 sys.path.append(str(Path(__file__).parents[1] / "benchmarks"))
@@ -235,6 +237,42 @@ def of_readme(seed: int) -> Iterator[dict]:
         }
 
 
+def with_compilation(job: Job) -> tuple[float, float]:
+    """The modelled seconds of a round by the default client map, and the CPU's seconds to trace and compile a run."""
+    seconds = of_round(job, None, rounds=3).modelled_seconds
+    model, work, population = job.parts()
+    method, sampler = algorithms.fedavg(work), sampling.uniform(job.cohort, steps=work.steps)
+    with gpus.tracing_for("a100"):
+        spread = _sizes.measured(population)
+    arguments, began = (population, method.init(model.init(KEY)), KEY), time.process_time()
+    with _sizes.using(spread):
+        some_rounds = functools.partial(run.scan_rounds, method, sampler, rounds=3)
+        gpus.compiled(some_rounds, *arguments, target="a100", **QUICKLY)
+    return seconds, time.process_time() - began
+
+
+def of_repaid(seed: int) -> Iterator[dict]:
+    """A row for each job, with and without one part of the client loop."""
+    without = {
+        "shared weights": mock.patch("jfed.clients._shared_weights.planned", return_value=None),
+        "blocks": mock.patch("jfed.clients._modelled_time._LONGEST_BLOCK", 1),
+    }
+    jobs = [("shared weights", Job("2NN", 1000, alpha, 1000, 1, 10)) for alpha in (math.inf, 0.5, 0.1)]
+    jobs += [("shared weights", Job("wide MLP", 1000, 0.5, 500, 1, 10)), ("blocks", README)]
+    for part, job in jobs:
+        seconds, compiling = with_compilation(job)
+        with without[part]:
+            plain_seconds, plain_compiling = with_compilation(job)
+        yield {
+            "job": str(job),
+            "part": part,
+            "modelled ms": 1e3 * seconds,
+            "without it": 1e3 * plain_seconds,
+            "further compiling, CPU s": compiling - plain_compiling,
+            "repaid after rounds": max(round((compiling - plain_compiling) / (plain_seconds - seconds)), 0),
+        }
+
+
 def drawn_job(seed: int, number: int) -> Job:
     """A job with at least two clients in a round."""
     draw = np.random.default_rng([seed, number])
@@ -262,7 +300,7 @@ def of_drawn(seed: int) -> Iterator[dict]:
         yield {"job": str(job), "default": str(schedule), "best": str(best), "ratio": seconds[schedule] / seconds[best]}
 
 
-PARTS = {"steps": of_steps, "six": of_six, "lstm": of_lstm, "readme": of_readme, "drawn": of_drawn}
+PARTS = {"steps": of_steps, "six": of_six, "lstm": of_lstm, "readme": of_readme, "repaid": of_repaid, "drawn": of_drawn}
 
 
 def main() -> None:

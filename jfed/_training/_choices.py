@@ -1,7 +1,7 @@
 """How the clients of a model train fastest on a kind of accelerator, as `jfed check` has timed it.
 
 A machine keeps the winners in its cache. They change the last bits of a result, so a run copies them to its folder when
-it begins, with the spread of its clients' sizes, and resumes with that copy.
+it begins, with the spread of its clients' sizes and the number of seeds in its program, and resumes with that copy.
 """
 
 import contextlib
@@ -20,6 +20,7 @@ from jfed.core import ClientWork, Shared, Tree
 
 FILE = "jfed_choices.json"
 CONVOLUTIONS = "patches", "grouped"
+MOST_SEEDS = 8  # in one program
 
 _Item = TypeVar("_Item")
 
@@ -92,23 +93,26 @@ def throughout(choices: Choices, items: Iterator[_Item]) -> Iterator[_Item]:
 
 def of_folder(folder: Path) -> Choices:
     """Those with which a run has begun."""
-    return _read(folder / FILE) if _machine.on_accelerator() and (folder / FILE).exists() else ()
+    return tuple(Choice(**fields) for fields in _content(folder).get("choices", ()))
 
 
 def spread_of_folder(folder: Path) -> _sizes.Spread | None:
     """The sizes of clients for which a run was compiled when it began; None if it has not noted them."""
-    if not _machine.on_accelerator() or not (folder / FILE).exists():
-        return None
-    _read(folder / FILE)
-    stored = _files.read_json(folder / FILE).get("sizes")
+    stored = _content(folder).get("sizes")
     return None if stored is None else _sizes.Spread(tuple(stored["relative"]), stored["mean"])
 
 
-def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None) -> None:
-    """Writes choices to a folder in place of any earlier ones."""
-    if choices or spread or (_machine.on_accelerator() and (folder / FILE).exists()):
+def seeds_of_folder(folder: Path) -> int:
+    """The number of seeds in the program with which a run has begun."""
+    return _content(folder).get("seeds", 1)
+
+
+def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None, *, seeds: int = 1) -> None:
+    """Writes what decides the program of a run to a folder, in place of any earlier record."""
+    if choices or spread or seeds > 1 or (_machine.on_accelerator() and (folder / FILE).exists()):
         content = {"format": _formats.CHOICES, "choices": list(map(_fields, choices))}
         content |= {} if spread is None else {"sizes": spread._asdict()}
+        content |= {} if seeds == 1 else {"seeds": seeds}
         _files.write(folder / FILE, json.dumps(content, indent=1) + "\n")
 
 
@@ -140,13 +144,19 @@ def _of_machine() -> Choices:
         return ()
 
 
-def _read(path: Path) -> Choices:
+def _content(folder: Path) -> dict[str, Any]:
+    """What a folder has recorded, after its checks; nothing on a CPU."""
+    path = folder / FILE
+    if not _machine.on_accelerator() or not path.exists():
+        return {}
     _formats.check_file(path, _formats.CHOICES)
     with contextlib.suppress(KeyError, TypeError, ValueError):
         content = _files.read_json(path)
-        choices = tuple(Choice(**fields) for fields in content["choices"])
-        if all(map(_is_valid, choices)) and ("sizes" not in content or _is_spread(**content["sizes"])):
-            return choices
+        has_choices = all(_is_valid(Choice(**fields)) for fields in content["choices"])
+        has_sizes = "sizes" not in content or _is_spread(**content["sizes"])
+        seeds = content.get("seeds", 1)
+        if has_choices and has_sizes and type(seeds) is int and 1 <= seeds <= MOST_SEEDS:
+            return content
     raise ValueError(f"{path} is damaged. Delete it; the last bits of results may then change.")
 
 

@@ -347,7 +347,8 @@ def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]
         ranked = list(_modelled_time.Round(work, shared, at_most, count).ranked(most))
         if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:
             ranked.insert(0, Schedule(_modelled_time.evened(count, most)))
-    if choice.width is not None and choice.width <= most and choice.replaces(ranked[0].width):
+    is_chosen = choice.replaces(ranked[0].width) or (choice.replaces(most) and not choice.in_lanes)
+    if choice.width is not None and choice.width <= most and is_chosen:
         ranked.insert(0, Schedule(choice.width, choice.in_lanes))
     return list(dict.fromkeys(ranked))
 
@@ -362,8 +363,11 @@ def wave_for_runs(work: ClientWork, shared: Tree, clients: Cohort, runs: int) ->
       runs: their number.
 
     Returns:
-      The width; None unless the runs fit and take clearly less modelled time than one after another.
+      The width; None unless the runs fit and take clearly less modelled time than one after another, and None if
+      `jfed check` has timed another width as faster than the default.
     """
+    if _choices.of_job(work, shared).width is not None:
+        return None
     count, held = _accelerators.usual_count(clients), _held(work, shared, clients)
     most = _accelerators.width_for(work, shared, clients, held, runs)
     at_most = _accelerators.at_once(clients, most)

@@ -30,6 +30,7 @@ from jfed import (
     sampling,
 )
 from jfed._training import _choices
+from jfed.clients import _modelled_time
 from jfed.core import Shared
 from jfed.experiment._device import checking, programs, trials
 
@@ -136,6 +137,17 @@ def test_a_winner_does_not_narrow_a_wave_that_is_much_wider_than_the_timed_one()
     assert list(map(choice_of(width=2).replaces, [1, 8, 16, 17])) == [False, True, True, False]
 
 
+def test_waves_that_were_timed_against_the_widest_ones_hold_where_the_default_is_narrower(
+    pretended_gpu, widths, monkeypatch
+):
+    """Version 0.7 stored such winners."""
+    monkeypatch.setattr(_modelled_time.Round, "ranked", lambda *_: {_modelled_time.Schedule(2, in_lanes=True): 1.0})
+    _choices.remember(choice_of(width=4))
+    method, sampler = algorithms.fedavg(WORK), sampling.full(steps=WORK.steps)
+    jax.eval_shape(lambda cohort: method.round(method.init(MODEL.init(KEY)), cohort, KEY), sampler(POPULATION, KEY, 0))
+    assert widths[-1] == 4
+
+
 def test_the_program_that_is_compared_is_made_at_the_highest_precision(pretended_gpu):
     def make():
         is_exact = jax.config.jax_default_matmul_precision == "highest" or not _machine.on_accelerator()
@@ -181,6 +193,7 @@ def test_a_run_resumes_with_the_sizes_that_it_was_compiled_for(pretended_gpu, tm
 DAMAGED = (
     '{"choices": [{"device": "cpu", "job": "", "width": 0}]}',
     '{"choices": [], "sizes": {"relative": [1], "mean": 0}}',
+    '{"choices": [], "seeds": 0}',
 )
 
 

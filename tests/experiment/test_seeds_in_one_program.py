@@ -1,10 +1,14 @@
 """On one accelerator, the seeds of a small run share a `vmap`."""
 
+import jax
+import jax.extend
 import numpy as np
+import optax
 import pytest
 
 from jfed import checkpoint, clients, report, run
 from jfed._distributed import _processes
+from jfed._training import _choices
 from jfed.run import _together
 
 Y = np.arange(80) % 2
@@ -52,6 +56,35 @@ def test_seeds_that_were_saved_at_different_rounds_resume_to_the_same_bits(tmp_p
         compared(tmp_path / "parts")
     assert sorted(checkpoint.latest(folder) for folder in (tmp_path / "parts").rglob("checkpoints")) == [2, 2, 4]
     np.testing.assert_array_equal(compared(tmp_path / "parts", resume=True), whole)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "sizes"), [(1, [3]), (2, [2, 3])])
+def test_seeds_go_on_in_the_program_that_they_began_with_when_others_are_added(first, sizes, tmp_path, calls):
+    whole = compared(tmp_path / "whole", seeds=first, rounds=4)
+    compared(tmp_path / "parts", seeds=first, rounds=2)
+    calls.clear()
+    np.testing.assert_array_equal(compared(tmp_path / "parts", rounds=4, resume=True)[:first], whole)
+    assert list(dict.fromkeys(map(len, calls))) == sizes and calls[-2:] == [[0, 0, 0], [2, 2, 2]]
+
+
+@pytest.mark.slow
+def test_seeds_train_alone_if_a_check_of_the_device_has_timed_another_width(tmp_path, calls, monkeypatch):
+    monkeypatch.setattr(_choices, "of_job", lambda work, shared: _choices.Choice("", "", width=2, in_place_of=4))
+    compared(tmp_path / "run", rounds=2, seeds=2)
+    assert not calls
+
+
+@pytest.mark.slow
+def test_seeds_train_alone_if_an_operation_has_no_rule_for_vmap(tmp_path, calls):
+    unbatched = jax.extend.core.Primitive("unbatched")
+    unbatched.def_abstract_eval(lambda x: x)
+    unbatched.def_impl(lambda x: x)
+    jax.interpreters.mlir.register_lowering(unbatched, lambda context, x: [x])
+    server = optax.chain(optax.stateless(lambda updates, params: jax.tree.map(unbatched.bind, updates)), optax.sgd(1.0))
+    options = {"num_clients": 4, "rounds": 2, "seeds": 2, "out": tmp_path / "run", "server": server}
+    result = run.compare(["federated"], "logistic_regression", ROWS, ROWS, **options)
+    assert np.isfinite(result["federated"]["loss"]).all() and not calls
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 from helpers import python_rounds
 from helpers.small_comparisons import cells_of
 
-from jfed import checkpoint, clients, report, run
+from jfed import checkpoint, clients, messages, report, run
 from jfed._distributed import _sigterm
 from jfed.experiment import recording
 from jfed.experiment.training import _checks, _seeds
@@ -65,6 +65,23 @@ def test_the_runs_of_several_methods_take_the_next_free_device(tmp_path, monkeyp
     devices = watching(monkeypatch, lambda number: both.wait())
     np.testing.assert_allclose(losses(tmp_path / "both"), alone, rtol=1e-5)
     assert sorted(devices) == [[0]] * 3 + [[1]] * 3
+
+
+@pytest.mark.slow
+def test_a_warning_stays_with_its_method_while_others_train_beside_it(tmp_path, monkeypatch, pretended_gpu):
+    log = report.log
+
+    def warning(seed, row):
+        if seed.folder.parent.name == "scaffold" and row["round"]:
+            messages.warn(messages.DoubtfulTraining, "of scaffold", "Ignore it")
+        log(seed, row)
+
+    monkeypatch.setattr(report, "log", warning)
+    options = {"num_clients": 4, "rounds": 2, "every": 1, "seeds": 3, "out": tmp_path}
+    with pytest.warns(messages.DoubtfulTraining, match="of scaffold"):
+        run.compare(["fedavg", "scaffold"], "logistic_regression", ROWS, ROWS, **options)
+    warned = {path.relative_to(tmp_path).parts[0] for path in tmp_path.glob("*/**/jfed_warnings.json")}
+    assert warned == {"scaffold"}
 
 
 def test_an_interruption_saves_every_seed_and_they_resume_to_the_same_bits(tmp_path, monkeypatch):

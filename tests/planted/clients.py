@@ -129,4 +129,25 @@ FAULTS = [
         "None",
         "tests/experiment/test_check.py -k the_sizes_that",
     ),
+    Fault(
+        "on GPUs: a resumed seed joins the program of seeds that were added",
+        "jfed/experiment/training/_seeds.py",
+        "_choices.seeds_of_folder(folder) if has_begun else seeds",
+        "seeds",
+        "tests/experiment/test_seeds_in_one_program.py -k that_they_began_with",
+    ),
+    Fault(
+        "on GPUs: a run keeps the warnings of the runs beside it",
+        "jfed/experiment/training/_running.py",
+        "with paused():  # the warnings",
+        "if True:  # the warnings",
+        "tests/experiment/test_seeds_side_by_side.py -k a_warning_stays",
+    ),
+    Fault(
+        "on GPUs: a winner of 0.7 is dropped where the default has become narrower",
+        "jfed/clients/lanes.py",
+        " or (choice.replaces(most) and not choice.in_lanes)",
+        "",
+        "tests/experiment/test_check.py -k against_the_widest",
+    ),
 ]

@@ -13,6 +13,7 @@ import functools
 import statistics
 import threading
 from collections.abc import Callable, Generator, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import jax
@@ -23,6 +24,7 @@ from jfed import _machine, clients, messages, tree
 from jfed._distributed import _closures, _processes, _sigterm
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
+from jfed._training import _choices
 from jfed.clients.lanes import wave_for_runs
 from jfed.core import ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
@@ -30,11 +32,11 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
+from jfed.report._cells import last_round
 from jfed.run.client_state import parsed
 from jfed.run.rounds import sampled_round
 
 _SMALL = 5e8  # multiplications of a product for all clients, which take a T4 about 0.1 ms at its peak
-_MOST_SEEDS = 8  # in one program
 
 
 def own_devices(cell: Cell, traced: Traced, seeds: int, client_state: str) -> list[Mesh]:
@@ -57,12 +59,12 @@ class Batch(NamedTuple):
 
 
 def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) -> Batch | None:
-    """How a comparison's seeds share a `vmap` on the only accelerator, if they should; it too holds for all seeds."""
+    """How a comparison's seeds share a `vmap` on the only accelerator, if they should."""
     is_free = "client_map" in _by_name.takes(cell.method) and not {"client_map", "topology"} & cell.values.keys()
     has_choice = _machine.on_accelerator() and _processes.device_count() == 1 and seeds > 1 and is_free
     if not has_choice or _needs_more(traced, client_state) or traced.program.endswith(IN_PYTHON):
         return None
-    runs, widths = -(-seeds // -(-seeds // _MOST_SEEDS)), []
+    runs, widths = -(-seeds // -(-seeds // _choices.MOST_SEEDS)), []
 
     def noting(work: ClientWork, shared: Tree, cohort: Cohort) -> tuple[Tree, Tree]:
         widths.append(wave_for_runs(work, shared, cohort, runs))
@@ -80,6 +82,14 @@ def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) ->
     except Exception:  # an operation without a rule for `vmap`; the round itself has passed its checks
         return None
     return Batch(runs, min(filter(None, widths))) if widths and all(widths) else None
+
+
+def as_begun(folder: Path, seeds: int) -> int:
+    """The number of seeds that decides the program of a run: `seeds`, or those that shared it when the run began."""
+    if not _machine.on_accelerator() or _processes.device_count() > 1:
+        return seeds
+    has_begun = (folder / "metrics.jsonl").exists() and last_round(folder) > 0
+    return _choices.seeds_of_folder(folder) if has_begun else seeds
 
 
 def on_free_devices(runs: list[Callable[[Mesh], Generator]], devices: Sequence[Mesh]) -> None:
