@@ -127,7 +127,7 @@ PROGRAMS: dict[str, Callable[[], Iterator[Figure]]] = {
     "cast": mesh_budgets.cast,
 }
 if importlib.util.find_spec("torch"):
-    PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), (0.4, np.inf, np.inf), in_pytorch)
+    PROGRAMS["pytorch"] = functools.partial(two_nn, optax.sgd(0.05), (0.4, 0.6, 0.8), in_pytorch)
 
 
 def main() -> None:

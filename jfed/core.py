@@ -348,7 +348,7 @@ def _with_usual_steps(population: Population, size: jax.Array, steps: Callable) 
     """Notes the local steps of typical clients for an accelerator; `steps` gets only arrays like `size`."""
     if not _machine.on_accelerator() or not _sizes.mean_size(population):
         return Drawn()
-    sizes = np.append(_sizes.mean_size(population), _sizes.typical(population)).astype(size.dtype)
+    sizes = np.array([_sizes.mean_size(population), *_sizes.typical(population)]).astype(size.dtype)
     with jax.ensure_compile_time_eval():
         each = [steps(jnp.asarray(np.full(size.shape, one))) for one in np.unique(sizes)]
     if not _validate.is_concrete(each):

@@ -137,6 +137,8 @@ def use_cores(count: int | None = None) -> None:
     try:
         jax.config.update("jax_num_cpu_devices", _processes.cores() if count is None else count)
     except RuntimeError:  # JAX has started
+        if not _machine.can_call_host():
+            return  # a mesh that lacks devices says how to get the CPU's
         have = len(jax.local_devices(backend="cpu"))
         if count not in (None, have):
             raise ValueError(

@@ -287,6 +287,16 @@ def test_a_part_takes_examples_that_are_split_over_an_explicit_axis(name):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["lanes", "waves", "vectorised", "dense", "sparse"])
+def test_a_client_map_or_a_mixer_takes_split_examples_under_auto_axes(name):
+    part, devices = functools.partial(called, PARTS[name], 0), mesh_of("explicit", data=2)
+    expected = jax.jit(part)(FIRST["w"], FIRST["x"])
+    with jax.set_mesh(devices):
+        w, x = put(FIRST["w"], devices), put(FIRST["x"], devices, "data")
+        assert_close(jax.jit(jax.sharding.auto_axes(part, out_sharding=P()))(w, x), expected, 1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MAPS)
 @pytest.mark.parametrize("name", ["evaluate", "centred_clipping", "sparse"])
 def test_a_part_has_the_gradient_of_one_device_inside_the_map_and_around_it(name, kind):

@@ -114,8 +114,29 @@ def test_the_mesh_of_a_text_makes_its_own_virtual_devices(tmp_path):
 
 
 @slow
-def test_without_a_cpu_the_refusal_asks_for_one(tmp_path):
+def test_a_model_from_virtual_devices_trains_there_with_a_note_and_its_copy_on_the_accelerator(tmp_path):
     code = """
+        mesh.use_cores(2)
+        from jfed import algorithms, data, local, run, sampling
+
+        work = local.sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=2)
+        method, population = algorithms.fedavg(work), data.population(np.arange(6.0, dtype="f4"), [2, 4])
+
+        def trained(params):
+            given = method, sampling.full(steps=work.steps), population, method.init(params), jax.random.key(0)
+            return kinds([*method.params(run.scan_rounds(*given, rounds=1)[0]).devices()])
+
+        on_cpus = mesh.replicate(jnp.ones(()), mesh.make((2,)))
+        assert trained(jax.device_get(on_cpus)) == ["Tesla T4"] and trained(on_cpus) == ["cpu", "cpu"]
+    """
+    assert "jax.device_get" in notes("1xT4", tmp_path, code)[-1]
+
+
+@slow
+@pytest.mark.parametrize("before", ["", "jnp.ones(1)"])
+def test_without_a_cpu_the_refusal_asks_for_one(before, tmp_path):
+    code = f"""
+        {before}
         mesh.use_cores(4)
         with pytest.raises(ValueError, match="Add ',cpu' to JAX_PLATFORMS"):
             mesh.make((4,))

@@ -86,7 +86,10 @@ def by_default() -> ClientMap:
         if _machine.on_accelerator():
             schedule = schedules(work, shared, clients)[0]
             _say(f"clients.{schedule}")
-            if jax.local_device_count() > 1 and clients.ids.shape[0] > 1 and not _is_on_a_mesh((shared, clients)):
+            meshes = _meshes_of((shared, clients))
+            if any(map(_machine.is_beside_accelerators, meshes)):
+                _say_how_to_leave_the_cpu()
+            elif jax.local_device_count() > 1 and clients.ids.shape[0] > 1 and not meshes:
                 _say_how_to_use(_processes.device_count())
             return map_of(schedule)(work, shared, clients)
         usable = _processes.cores() if _processes.count() == 1 else 1
@@ -104,10 +107,18 @@ def by_default() -> ClientMap:
 chosen = by_default
 
 
-def _is_on_a_mesh(arrays: Tree) -> bool:
-    """Whether the program that is being traced runs on a mesh, whose devices its caller has chosen."""
+def _meshes_of(arrays: Tree) -> list[jax.sharding.AbstractMesh]:
+    """The meshes on which the program that is being traced runs, whose devices its caller has chosen."""
     meshes = [jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in jax.tree.leaves(arrays))]
-    return any(not mesh.empty for mesh in meshes)
+    return [mesh for mesh in meshes if not mesh.empty]
+
+
+@functools.cache
+def _say_how_to_leave_the_cpu() -> None:
+    messages.note(
+        "The model or the data lie on virtual CPU devices, so these train the clients. For the accelerator, give "
+        "copies from jax.device_get"
+    )
 
 
 @functools.cache

@@ -181,7 +181,7 @@ def _without_state(module: Any, x: Tree, keys: jax.Array | None) -> Tree:
     try:
         return jax.vmap(functools.partial(_call, module, ()))(x, keys)
     except NameError as error:
-        if "unbound axis name" not in str(error):
+        if type(error) is not NameError or error.name is not None:  # Python's own, for a variable that is not defined
             raise
         raise ValueError(
             "from_equinox: a module without a state sums over a named axis, in which padding rows would count. Take "

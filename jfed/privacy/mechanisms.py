@@ -313,7 +313,7 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
     if is_poisson:  # smaller clients, as of another seed, keep the rate of the smallest here
         work = poisson_batches(work, largest_rate=1 / int(batches.min()))
     else:  # a client of one example has most epochs
-        batches = np.append(batches, 1)
+        batches = np.append(batches, np.int64(1))
     accounts = _by_size.Accounts(
         epsilon=budget.epsilon,
         delta=delta,

@@ -336,6 +336,14 @@ def test_an_option_of_compare_goes_to_a_function_that_has_an_argument_of_its_nam
 
 
 @pytest.mark.slow
+def test_a_regression_with_a_loss_of_ones_own_is_offered_only_metrics_that_it_has(tmp_path):
+    model, rows = models.mlp(2, 1), {"x": np.ones((8, 2), "f4"), "y": np.linspace(0, 1, 8, dtype="f4")}
+    options = {"num_clients": 2, "partition": "iid", "rounds": 1, "seeds": 1, "out": tmp_path}
+    with pytest.raises(ValueError, match=r"choose among loss\.$"):
+        run.compare(["fedavg"], model, rows, rows, loss=lambda w, b, key: model.apply(w, b["x"])[:, 0], **options)
+
+
+@pytest.mark.slow
 def test_a_schedule_as_the_learning_rate_warns_and_one_as_decay_counts_rounds(tmp_path):
     with (
         pytest.warns(UserWarning, match="starts anew in every round"),

@@ -88,6 +88,20 @@ def test_seeds_train_alone_if_an_operation_has_no_rule_for_vmap(tmp_path, calls)
 
 
 @pytest.mark.slow
+def test_a_branch_that_no_seed_takes_calls_nothing(tmp_path):
+    called = []
+
+    def guarded(updates, params):
+        jax.lax.cond(optax.tree.norm(updates) > 1e9, lambda: jax.debug.callback(called.append, 1), lambda: None)
+        return updates
+
+    server = optax.chain(optax.stateless(guarded), optax.sgd(1.0))
+    options = {"num_clients": 4, "rounds": 2, "seeds": 2, "out": tmp_path / "run", "server": server}
+    run.compare(["federated"], "logistic_regression", ROWS, ROWS, **options)
+    assert not called
+
+
+@pytest.mark.slow
 def test_jobs_of_one_seed_each_have_the_bits_of_the_whole_comparison(tmp_path):
     for seed in range(3):
         options = {"num_clients": 4, "partition": "dirichlet:0.5", "rounds": 2, "seeds": 3, "job": {"seed": seed}}

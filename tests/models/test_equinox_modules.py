@@ -136,3 +136,14 @@ def test_batch_norm_in_a_compiled_loop_is_refused_since_padding_would_count():
 def test_a_module_in_place_of_its_maker_is_refused_with_the_cure():
     with pytest.raises(TypeError, match=r"write from_equinox\(lambda key"):
         models.from_equinox(eqx.nn.Linear(1, 1, key=KEY))
+
+
+def test_a_sum_over_a_named_axis_is_refused_and_a_misspelt_variable_keeps_its_error():
+    def predict(layer):
+        model = models.from_equinox(lambda key: eqx.nn.Sequential([eqx.nn.Linear(2, 2, key=key), eqx.nn.Lambda(layer)]))
+        return model.apply(model.init(KEY), np.ones((3, 2), np.float32))
+
+    with pytest.raises(ValueError, match="sums over a named axis"):
+        predict(lambda x: jax.lax.pmean(x, "batch"))
+    with pytest.raises(NameError, match="misspelt"):
+        predict(lambda x: misspelt)  # noqa: F821

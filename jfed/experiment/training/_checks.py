@@ -103,7 +103,8 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         if cell.workload.has_own_batches and "sampler" in cell.given:
             raise ValueError("compare(sampler=...): the strategies read a corpus in their own order. Leave it out.")
         if metric not in means:
-            known = [*means, *(() if cell.given & {"metrics", "evaluate"} else metrics.NAMED)]
+            takes_names = not cell.given & {"metrics", "evaluate"} and metric not in metrics.NAMED
+            known = [*means, *(metrics.NAMED if takes_names else ())]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
         _check_validated(one, parts, metric, means)
         with unread.reading("A resumed comparison notices changes of values and of source only"):

@@ -126,7 +126,11 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
     if not cell.grid:
         if task.description.begun_in <= _released.LAST_FORMAT:
             _released.restate_epsilons(run.folder, cell)
-        if not _training.train(run, cell, task.traced, task.seeds, call.goal, title, all_seeds=call.seeds, wait=wait):
+        finished = [
+            _training.train(run, cell, task.traced, seeds, call.goal, title, all_seeds=count, wait=wait)
+            for count, seeds in _seeds.by_program(run.folder, task.seeds, call.seeds).items()
+        ]
+        if not all(finished):
             return None
     else:
         if not _grids.run_seeds(run, cell, task.seeds, of_cell, title, wait=wait):

@@ -32,7 +32,7 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
-from jfed.report._cells import last_round
+from jfed.report._cells import last_round, seed_folder
 from jfed.run.client_state import parsed
 from jfed.run.rounds import sampled_round
 
@@ -78,18 +78,24 @@ def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) ->
     of_seed = jax.eval_shape(lambda *given: given, state, population, jax.random.key(0), jnp.int32(0))
     of_all = jax.tree.map(lambda x: jax.ShapeDtypeStruct((runs, *x.shape), x.dtype), of_seed)
     try:
-        jax.eval_shape(jax.vmap(functools.partial(sampled_round, *parts[:2])), *of_all)
+        program = jax.make_jaxpr(jax.vmap(functools.partial(sampled_round, *parts[:2])))(*of_all)
     except Exception:  # an operation without a rule for `vmap`; the round itself has passed its checks
+        return None
+    if program.effects:  # in a `vmap`, a branch that is not taken would print too
         return None
     return Batch(runs, min(filter(None, widths))) if widths and all(widths) else None
 
 
-def as_begun(folder: Path, seeds: int) -> int:
-    """The number of seeds that decides the program of a run: `seeds`, or those that shared it when the run began."""
+def by_program(folder: Path, seeds: Sequence[int], all_seeds: int) -> dict[int, list[int]]:
+    """Groups seeds by the number that decides their program: `all_seeds`, or those that shared it when they began."""
     if not _machine.on_accelerator() or _processes.device_count() > 1:
-        return seeds
-    has_begun = (folder / "metrics.jsonl").exists() and last_round(folder) > 0
-    return _choices.seeds_of_folder(folder) if has_begun else seeds
+        return {all_seeds: list(seeds)}
+    groups: dict[int, list[int]] = {}
+    for seed in seeds:
+        own = seed_folder(folder, seed)
+        has_begun = (own / "metrics.jsonl").exists() and last_round(own) > 0
+        groups.setdefault(_choices.seeds_of_folder(own) if has_begun else all_seeds, []).append(seed)
+    return groups
 
 
 def on_free_devices(runs: list[Callable[[Mesh], Generator]], devices: Sequence[Mesh]) -> None:

@@ -76,7 +76,7 @@ def train(
     all_seeds: int,
     wait: bool,
 ) -> bool:
-    """Trains the seeds that have not finished, on all devices, or side by side if they are small.
+    """Trains the seeds that have not finished, all with one program, and on all devices, or side by side if small.
 
     Args:
       run: the folder of the cell.
@@ -85,34 +85,12 @@ def train(
       seeds: those to train.
       goal: of the comparison.
       title: for the progress bar.
-      all_seeds: their number in the whole comparison.
+      all_seeds: the number that decides their program; see `_seeds.by_program`.
       wait: whether to wait for the seeds that other processes train, after the free ones.
 
     Returns:
       Whether all these seeds have finished.
     """
-    by_program: dict[int, list[int]] = {}
-    for seed in seeds:
-        by_program.setdefault(_seeds.as_begun(seed_folder(run.folder, seed), all_seeds), []).append(seed)
-    finished = [
-        _train_alike(run, cell, traced, alike, goal, title, all_seeds=count, wait=wait)
-        for count, alike in by_program.items()
-    ]
-    return all(finished)
-
-
-def _train_alike(
-    run: report.Run,
-    cell: Cell,
-    traced: Traced,
-    seeds: Sequence[int],
-    goal: Goal,
-    title: str,
-    *,
-    all_seeds: int,
-    wait: bool,
-) -> bool:
-    """`train` for seeds that have one program."""
     is_left = bool(unfinished(run, cell, seeds, goal))
     devices = _seeds.own_devices(cell, traced, all_seeds, goal.client_state) if is_left else []
     batch = _seeds.in_one_program(cell, traced, all_seeds, goal.client_state) if is_left else None
