@@ -27,7 +27,6 @@ class Spread(NamedTuple):
 _ASSUMED = (0.15, 0.5, 0.63, 0.88, 1.24, 1.57, 1.9, 2.24, 2.59, 2.96, 3.34, 3.74, 4.15, 4.59, 5.05)
 """Where sizes cannot be read: those of a log-normal distribution with sigma = 0.5."""
 
-_MOST = 2**14  # clients whose sizes are sorted
 _EQUAL = 0.1  # the deviation of sizes over their mean, below which clients count as equal
 
 _current = jax.make_user_context(default_value=None)  # of JAX, so that it keeps the traces of different spreads apart
@@ -41,8 +40,13 @@ def mean_size(population: Any) -> int:
     return max(rows[0] // np.shape(population.size)[0], 1)
 
 
-def measured(population: Any) -> Spread | None:
-    """The spread of a `Population` or a `Source`; None on a CPU, and if its sizes cannot be read."""
+def of_run(population: Any) -> Spread | None:
+    """The spread with which a run is compiled: that of an outer run, or the nearest of a few gamma distributions.
+
+    So the partitions of most seeds share one program. It is None on a CPU, and if the sizes cannot be read.
+    """
+    if _current.value is not None:
+        return _current.value
     size = getattr(population, "size", None)
     is_readable = isinstance(size, np.ndarray | jax.Array) and not isinstance(size, jax.core.Tracer)
     if not is_readable or not _machine.on_accelerator() or not getattr(size, "is_fully_addressable", True):
@@ -50,27 +54,17 @@ def measured(population: Any) -> Spread | None:
     sizes = np.asarray(size)
     if sizes.ndim != 1 or not sizes.any():
         return None
-    quantiles = np.quantile(sizes[:: -(-sizes.size // _MOST)], 1 - np.array(SHARES), method="higher")
     has_examples = bool(jax.tree.leaves(getattr(population, "examples", ())))
-    mean = mean_size(population) if has_examples else max(round(float(sizes.mean())), 1)
-    return Spread(tuple(round(float(x), 3) for x in quantiles / max(mean, 1)), 0 if has_examples else mean)
+    return Spread(_relative(sizes), 0 if has_examples else max(round(float(sizes.mean())), 1))
 
 
-def of_run(population: Any) -> Spread | None:
-    """The spread with which a run is compiled: that of an outer run, or the nearest of a few gamma distributions.
-
-    So the partitions of most seeds share one program.
-    """
-    own = measured(population) if _current.value is None else None
-    if own is None:
-        return _current.value
+def _relative(sizes: np.ndarray) -> tuple[float, ...]:
     from scipy.special import gammainccinv
 
-    sizes = np.asarray(population.size)[:: -(-len(population.size) // _MOST)]
     if sizes.std() < _EQUAL * sizes.mean():
-        return own._replace(relative=(1.0,) * len(SHARES))
+        return (1.0,) * len(SHARES)
     shape = 2.0 ** round(np.log2(sizes.mean() ** 2 / sizes.var()))
-    return own._replace(relative=tuple(round(float(x), 3) for x in gammainccinv(shape, SHARES) / shape))
+    return tuple(round(float(x), 3) for x in gammainccinv(shape, SHARES) / shape)
 
 
 def using(spread: Spread | None) -> contextlib.AbstractContextManager:
@@ -80,7 +74,7 @@ def using(spread: Spread | None) -> contextlib.AbstractContextManager:
 
 def typical(population: Any) -> np.ndarray:
     """The size of a client for each of `SHARES`, as far as it is known while a cohort is made."""
-    spread = _current.value or measured(population) or Spread(_ASSUMED)
+    spread = of_run(population) or Spread(_ASSUMED)
     return np.maximum(np.round(np.array(spread.relative) * mean_size(population)), 1).astype(np.int32)
 
 

@@ -37,10 +37,12 @@ import optax
 import peer_methods
 import problem
 import reduces
+import unequal_clients
 from helpers import diloco_methods, own_models, shares, small_graphs, tiny_models
 from jax.experimental import topologies
 
 from jfed import (
+    _sizes,
     algorithms,
     clients,
     collectives,
@@ -56,12 +58,17 @@ from jfed import (
     vertical,
 )
 from jfed._jax import bodies
+from jfed.run._together import rounds_of_all
 
 KEY = jax.random.key(0)
 PLATFORMS = {"t4": "cuda", "a100": "cuda", "v5e": "tpu"}
 COMPILERS = {"cuda": "jax_cuda12_plugin", "tpu": "libtpu"}
 COMPRESSORS = runpy.run_path(str(HERE / "compress" / "test_common.py"))["COMPRESSORS"]
 AGGREGATORS = runpy.run_path(str(HERE / "aggregate" / "test_common.py"))["AGGREGATORS"]
+UNEQUAL = {str(job): job for job in unequal_clients.SIX} | {
+    "shared weights": unequal_clients.Job("2NN", 1000, 0.1, 1000, 1, 10),
+    "seeds": unequal_clients.README,
+}
 
 CALLS_HOST = {"method: secure sum"}
 """Programs with host callbacks, which need a real device to be lowered."""
@@ -90,6 +97,23 @@ def federated(name, dtype, on, client_map=None):
 
 def sharded(name, dtype, on):
     return federated(name, dtype, on, clients.sharded(on(clients=8), clients.lanes("auto")))
+
+
+def unequal(name, dtype, on):
+    """Two rounds of a job by the default client map, or of three seeds in one program."""
+    job = UNEQUAL[name]
+    model, work, population = job.parts()
+    method = algorithms.fedavg(work, client_map=clients.waves(job.cohort) if name == "seeds" else None)
+    sampler, spread = sampling.uniform(job.cohort, steps=work.steps), _sizes.of_run(population)
+
+    def rounds(*given):
+        with _sizes.using(spread):
+            if name == "seeds":
+                return rounds_of_all(method, sampler, 2, [(*given, 0)] * 3)
+            return run.scan_rounds(method, sampler, *given, rounds=2)
+
+    state = jax.eval_shape(lambda: method.init(cast(model.init(KEY), dtype)))
+    return rounds, population._replace(examples=cast(population.examples, dtype)), state, KEY
 
 
 def offloaded(name, dtype, on):
@@ -203,6 +227,7 @@ KINDS = {
         ["moon", "heterofl", "fedbuff", "flexlora", "clipped and noisy", "private examples", "secure sum"],
     ),
     "clients on 8 devices": (sharded, ["ditto"], ["scaffold"]),
+    "unequal clients": (unequal, UNEQUAL, ["shared weights", "seeds"]),
     "states on the host": (offloaded, ["scaffold"], ["fedper"]),
     "peers": (peers, peer_methods.METHODS, ["choco"]),
     "mesh": (on_mesh, meshes.CASES, ["pipe_data_tensor", "expert_sequence_tensor"]),

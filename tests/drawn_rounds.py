@@ -53,7 +53,7 @@ def round_of(method, model, **parts):
         cell = profiling._cell(model, "fashion_small", method, CLIENTS | parts)
         made = cell.made()
         arguments = made.algorithm.init(cell.model.init(KEY)), cell.clients.of_seed(0)[0], KEY, np.int32(0)
-        with _sizes.using(_sizes.measured(arguments[1])):
+        with _sizes.using(_sizes.of_run(arguments[1])):
             program = turns.Program(functools.partial(sampled_round, made.algorithm, made.sampler), *arguments)
     return compiled(program.numbered, *arguments, donate=[0]), program.measured(arguments)
 

@@ -130,7 +130,7 @@ def of_round(job: Job, client_map: core.ClientMap | None, rounds: int = ROUNDS) 
     method, sampler = algorithms.fedavg(work, client_map=client_map), sampling.uniform(job.cohort, steps=work.steps)
     some_rounds = functools.partial(run.scan_rounds, method, sampler, rounds=rounds)
     with gpus.tracing_for("a100"):
-        spread = _sizes.measured(population)
+        spread = _sizes.of_run(population)
     state = tree.zeros(jax.eval_shape(lambda: method.init(model.init(KEY))))  # no loop depends on it
     with _sizes.using(spread):
         counts = launches.of_calls(some_rounds, (population, state, KEY), donate=[1], **QUICKLY)
@@ -223,7 +223,7 @@ def of_readme(seed: int) -> Iterator[dict]:
         ),
     }
     with gpus.tracing_for("a100"):
-        spread = _sizes.measured(runs[0][0])
+        spread = _sizes.of_run(runs[0][0])
     for name, (function, calls) in programs.items():
         with _sizes.using(spread):
             counts, began = launches.of_calls(function, *calls, **QUICKLY), time.process_time()
@@ -243,7 +243,7 @@ def with_compilation(job: Job) -> tuple[float, float]:
     model, work, population = job.parts()
     method, sampler = algorithms.fedavg(work), sampling.uniform(job.cohort, steps=work.steps)
     with gpus.tracing_for("a100"):
-        spread = _sizes.measured(population)
+        spread = _sizes.of_run(population)
     arguments, began = (population, method.init(model.init(KEY)), KEY), time.process_time()
     with _sizes.using(spread):
         some_rounds = functools.partial(run.scan_rounds, method, sampler, rounds=3)

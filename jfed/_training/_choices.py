@@ -102,17 +102,17 @@ def spread_of_folder(folder: Path) -> _sizes.Spread | None:
     return None if stored is None else _sizes.Spread(tuple(stored["relative"]), stored["mean"])
 
 
-def seeds_of_folder(folder: Path) -> int:
-    """The number of seeds in the program with which a run has begun."""
-    return _content(folder).get("seeds", 1)
+def seeds_of_folder(folder: Path) -> int | None:
+    """The seeds in the program with which a run has begun, or 2 if it had a device of its own; None if not noted."""
+    return _content(folder).get("seeds")
 
 
-def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None, *, seeds: int = 1) -> None:
+def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None, *, seeds: int | None = None) -> None:
     """Writes what decides the program of a run to a folder, in place of any earlier record."""
-    if choices or spread or seeds > 1 or (_machine.on_accelerator() and (folder / FILE).exists()):
+    if choices or spread or (_machine.on_accelerator() and (seeds or (folder / FILE).exists())):
         content = {"format": _formats.CHOICES, "choices": list(map(_fields, choices))}
         content |= {} if spread is None else {"sizes": spread._asdict()}
-        content |= {} if seeds == 1 else {"seeds": seeds}
+        content |= {} if seeds is None else {"seeds": seeds}
         _files.write(folder / FILE, json.dumps(content, indent=1) + "\n")
 
 

@@ -336,13 +336,14 @@ def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]
       clients: the cohort; its shapes and `drawn` decide.
 
     Returns:
-      At least one schedule; the first is the default.
+      At least one schedule; the first is the default. A cohort whose steps are not traced gets a single wave if that
+      fits, which can be differentiated in reverse.
     """
     choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
     with _choices.convolutions(choice.convolutions):
         most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))
         if most == 1 or (most == clients.ids.shape[0] and _validate.is_concrete(clients.steps)):
-            return [Schedule(most)]  # a single wave of known length can be differentiated in reverse
+            return [Schedule(most)]
         at_most = _accelerators.at_once(clients, most)
         ranked = list(_modelled_time.Round(work, shared, at_most, count).ranked(most))
         if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:

@@ -214,7 +214,8 @@ def record(
     choices = _choices.of_folder(run.folder) if start else _choices.current()
     spread = (_choices.spread_of_folder(run.folder) if start else None) or _sizes.of_run(population)
     if run.writer and not start:
-        _choices.record(run.folder, choices, spread, seeds=ahead.size if isinstance(ahead, Together) else 1)
+        side_by_side = ahead.size if isinstance(ahead, Together) else 2 if ahead else 1
+        _choices.record(run.folder, choices, spread, seeds=side_by_side)
     with _sizes.using(spread):
         moments = _choices.throughout(choices, runs(algorithm, sampler, population, state, key, **options))
     moments = Ahead(moments) if ahead and not isinstance(ahead, Together) else moments

@@ -88,6 +88,11 @@ def test_the_partitions_of_several_seeds_share_a_spread_and_other_partitions_do_
     assert spread_of(0, 0.1) == spread_of(1, 0.1) != spread_of(0, 1.0) == spread_of(1, 1.0)
 
 
+def test_many_clients_of_which_every_other_is_empty_have_a_spread(pretended_gpu):
+    population = data.population(np.zeros(20_000), np.tile([0, 2], 10_000), allow_empty=True)
+    assert np.isfinite(_sizes.of_run(population).relative).all()
+
+
 def test_typical_cohorts_have_the_steps_of_the_population():
     sizes = np.random.default_rng(0).geometric(0.02, 2000)
     cohort = sampling.uniform(100, steps=lambda size: -(-size // 10))(

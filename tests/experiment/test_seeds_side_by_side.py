@@ -84,6 +84,18 @@ def test_a_warning_stays_with_its_method_while_others_train_beside_it(tmp_path, 
     assert warned == {"scaffold"}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "then", "count"), [(1, 2, 1), (2, 1, 2)])
+def test_a_seed_keeps_or_lacks_a_device_of_its_own_when_the_seeds_change(
+    first, then, count, tmp_path, monkeypatch, pretended_gpu
+):
+    compared(tmp_path, seeds=first, rounds=1)
+    counts, own_devices = [], _seeds.own_devices
+    monkeypatch.setattr(_seeds, "own_devices", lambda *given: counts.append(given[2]) or own_devices(*given))
+    compared(tmp_path, seeds=then, rounds=2, resume=True)
+    assert counts[0] == count
+
+
 def test_an_interruption_saves_every_seed_and_they_resume_to_the_same_bits(tmp_path, monkeypatch):
     whole, log = compared(tmp_path / "whole", seeds=3), report.log
 

@@ -64,7 +64,7 @@ class Job:
         self._seen: list[tuple[Choice, list[Schedule]]] = []
         params, key = initial(cell, 0)
         self._arguments = self._made.algorithm.init(params), cell.clients.of_seed(0)[0], key, np.int32(0)
-        self._spread = _sizes.measured(self._arguments[1])
+        self._spread = _sizes.of_run(self._arguments[1])
         with _choices.using(()), _sizes.using(self._spread):
             eqns = bodies.equations(self._round().trace(*self._arguments).jaxpr.jaxpr)
         self._has_convolutions = any(operations.kind(eqn) & operations.Kind.CONVOLUTION for eqn in eqns)

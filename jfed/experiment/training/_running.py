@@ -68,9 +68,11 @@ def _on_free_devices(call: Call, runs: Mapping[int, report.Run]) -> None:
         devices: list[Mesh] = []
         for place in (place for place, task in tasks.items() if task.spread == spread):
             task, title = tasks[place], f"{place + 1}/{len(call.cells)} {call.cells[place].title}"
-            left = _training.unfinished(runs[place], task.cell, task.seeds, call.goal)
+            groups = _seeds.by_program(runs[place].folder, task.seeds, call.seeds)
+            small = sorted(seed for count, seeds in groups.items() if count > 1 for seed in seeds)
+            left = _training.unfinished(runs[place], task.cell, small, call.goal)
             with _working_on(task, runs[place], "training"):
-                own = _seeds.own_devices(task.cell, task.traced, call.seeds, call.goal.client_state) if left else []
+                own = _seeds.own_devices(task.cell, task.traced, max(groups), call.goal.client_state) if left else []
                 if own:
                     seeds = _training.Seeds(runs[place], task.cell, task.traced, call.goal, title)
                     waiting += [functools.partial(_alone, task, runs[place], seeds, seed) for seed in left]

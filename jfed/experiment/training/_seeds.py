@@ -87,14 +87,15 @@ def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) ->
 
 
 def by_program(folder: Path, seeds: Sequence[int], all_seeds: int) -> dict[int, list[int]]:
-    """Groups seeds by the number that decides their program: `all_seeds`, or those that shared it when they began."""
-    if not _machine.on_accelerator() or _processes.device_count() > 1:
+    """Groups seeds by the number that decides their program: `all_seeds`, or the one with which they have begun."""
+    if not _machine.on_accelerator() or _processes.count() > 1:
         return {all_seeds: list(seeds)}
+    unnoted = 1 if _processes.device_count() == 1 else all_seeds  # version 0.7 had no program of several seeds
     groups: dict[int, list[int]] = {}
     for seed in seeds:
         own = seed_folder(folder, seed)
         has_begun = (own / "metrics.jsonl").exists() and last_round(own) > 0
-        groups.setdefault(_choices.seeds_of_folder(own) if has_begun else all_seeds, []).append(seed)
+        groups.setdefault((_choices.seeds_of_folder(own) or unnoted) if has_begun else all_seeds, []).append(seed)
     return groups
 
 

@@ -137,7 +137,7 @@ def _task(
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
         with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):
-            spread = _sizes.measured(cell.clients.of_seed(0)[0]) if _machine.on_accelerator() else None
+            spread = _sizes.of_run(cell.clients.of_seed(0)[0]) if _machine.on_accelerator() else None
             with _sizes.using(spread):
                 traced = _checks.traced(cell, goal.metric, goal.last)
         _start.check(cell, config, seeds)
