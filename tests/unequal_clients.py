@@ -34,6 +34,7 @@ import jax.numpy as jnp
 import launches
 import numpy as np
 import optax
+import turns
 from launches import Counts
 
 from jfed import _sizes, algorithms, clients, core, data, local, models, report, run, sampling, tree
@@ -63,6 +64,7 @@ class Job(NamedTuple):
     epochs: int
     batch_size: int
     images: int = IMAGES
+    hidden: int = 256  # of the LSTM
 
     def __str__(self) -> str:
         partition = "roles" if self.model == "LSTM" else f"{self.num_clients}, alpha {self.alpha:g}"
@@ -72,7 +74,7 @@ class Job(NamedTuple):
         """The model, the local training and the clients, whose images are random."""
         if self.model == "LSTM":
             population, _, vocabulary = data.shakespeare()
-            model = models.char_lstm(len(vocabulary) + 1, hidden=256)
+            model = models.char_lstm(len(vocabulary) + 1, hidden=self.hidden)
             optimizer = optax.chain(optax.clip_by_global_norm(5.0), optax.sgd(1.0))
         else:
             make, shape = MODELS[self.model]
@@ -124,16 +126,24 @@ def computed_over_useful(schedule: Schedule, steps: np.ndarray) -> float:
     return schedule.width * steps[:, :: schedule.width].sum() / steps.sum()
 
 
-def of_round(job: Job, client_map: core.ClientMap | None, rounds: int = ROUNDS) -> Counts:
-    """The mean counts of a round in a run."""
+def run_of(job: Job, client_map: core.ClientMap | None, rounds: int) -> tuple[Callable, tuple]:
+    """A function that runs some rounds, and its arguments."""
     model, work, population = job.parts()
     method, sampler = algorithms.fedavg(work, client_map=client_map), sampling.uniform(job.cohort, steps=work.steps)
-    some_rounds = functools.partial(run.scan_rounds, method, sampler, rounds=rounds)
     with gpus.tracing_for("a100"):
         spread = _sizes.of_run(population)
+
+    def some_rounds(*given: Any) -> Any:
+        with _sizes.using(spread):
+            return run.scan_rounds(method, sampler, *given, rounds=rounds)
+
     state = tree.zeros(jax.eval_shape(lambda: method.init(model.init(KEY))))  # no loop depends on it
-    with _sizes.using(spread):
-        counts = launches.of_calls(some_rounds, (population, state, KEY), donate=[1], **QUICKLY)
+    return some_rounds, (population, state, KEY)
+
+
+def of_round(job: Job, client_map: core.ClientMap | None, rounds: int = ROUNDS) -> Counts:
+    """The mean counts of a round in a run."""
+    counts = launches.of_calls(*run_of(job, client_map, rounds), donate=[1], **QUICKLY)
     jax.clear_caches()
     return Counts(*(x / rounds for x in counts))
 
@@ -163,8 +173,14 @@ def of_six(seed: int) -> Iterator[dict]:
 
 
 def of_lstm(seed: int) -> Iterator[dict]:
-    """One row."""
-    counts = of_round(SHAKESPEARE, None)
+    """One row. A CPU would train for hours, so a tiny LSTM in the same lanes measures the turns of the loops."""
+    schedule, rounds = by_default(SHAKESPEARE)[0], 100
+    whole, arguments = run_of(SHAKESPEARE, map_of(schedule), rounds)
+    tiny, of_tiny = run_of(SHAKESPEARE._replace(hidden=2), map_of(schedule), rounds)
+    with gpus.tracing_for("a100"):
+        program, measuring = turns.Program(whole, *arguments), turns.Program(tiny, *of_tiny)
+    compiled = gpus.compiled(program.numbered, *arguments, target="a100", donate=[1], **QUICKLY)
+    counts = Counts(*(x / rounds for x in launches.counted(compiled, measuring.measured(of_tiny))))
     yield {"GB moved": counts.bytes / 1e9, "kernels": counts.kernels, "modelled s": counts.modelled_seconds}
 
 
@@ -240,14 +256,8 @@ def of_readme(seed: int) -> Iterator[dict]:
 def with_compilation(job: Job) -> tuple[float, float]:
     """The modelled seconds of a round by the default client map, and the CPU's seconds to trace and compile a run."""
     seconds = of_round(job, None, rounds=3).modelled_seconds
-    model, work, population = job.parts()
-    method, sampler = algorithms.fedavg(work), sampling.uniform(job.cohort, steps=work.steps)
-    with gpus.tracing_for("a100"):
-        spread = _sizes.of_run(population)
-    arguments, began = (population, method.init(model.init(KEY)), KEY), time.process_time()
-    with _sizes.using(spread):
-        some_rounds = functools.partial(run.scan_rounds, method, sampler, rounds=3)
-        gpus.compiled(some_rounds, *arguments, target="a100", **QUICKLY)
+    (function, arguments), began = run_of(job, None, rounds=3), time.process_time()
+    gpus.compiled(function, *arguments, target="a100", **QUICKLY)
     return seconds, time.process_time() - began
 
 
