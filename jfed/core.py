@@ -50,7 +50,7 @@ class Drawn:
         difference in structure, so that `lax.cond` and `jax.tree.map` join the cohorts of all samplers.
       usual_steps: local steps of a client of the mean size. This and the next two only shape the programs of
         accelerators, so another value changes at most the rounding; 0 is unknown.
-      usual_clients: slots that are expected to hold a client.
+      usual_clients: slots that are expected to hold a client; a wave has the number of its whole cohort.
       at_once: clients that the client map trains side by side.
       at_most: clients that can have a weight, if these are fewer than the slots; a secure sum then needs fewer bits.
       typical_steps: local steps of clients from the smallest to the largest; like `usual_steps`, they only shape the

@@ -88,6 +88,13 @@ def at_once(clients: Cohort, count: int) -> Cohort:
     return clients._replace(drawn=dataclasses.replace(clients.drawn, at_once=count))
 
 
+def for_waves(clients: Cohort) -> Cohort:
+    """Tells the waves of a cohort its size, since their blocks must suit the short waves too."""
+    if not _machine.on_accelerator():
+        return clients
+    return clients._replace(drawn=dataclasses.replace(clients.drawn, usual_clients=usual_count(clients)))
+
+
 def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) -> Tree:
     """Calls `step(t, carry)` until the longest client is done, and keeps the carries of those that are done.
 
@@ -153,5 +160,6 @@ def _block_length(step: Callable, carry: Tree, clients: Cohort) -> int:
     cost = _modelled_time.Cost(lambda _, t, carry: step(t, carry), (), jnp.zeros((), clients.steps.dtype), carry)
     if cost.has_effects:  # which no mask would undo
         return 1
-    longest = _modelled_time.typical_cohorts(clients, np.size(clients.steps))[:, 0]
-    return _modelled_time.block_length(longest.tolist(), cost.seconds(1))
+    width = np.size(clients.steps)
+    of_waves = _modelled_time.typical_cohorts(clients, max(clients.drawn.usual_clients, width))[:, ::width]
+    return _modelled_time.block_length(of_waves.ravel().tolist(), cost.seconds(1))

@@ -93,10 +93,10 @@ def block_length(usual_steps: Sequence[int], seconds: float) -> int:
     Returns:
       The length with the shortest modelled time.
     """
-    turn = device().turn
+    turn, steps = device().turn, np.asarray(usual_steps)
 
     def time_with(length: int) -> float:
-        return sum(-(-steps // length) * (length * seconds + turn) for steps in usual_steps)
+        return float(np.sum(-(-steps // length))) * (length * seconds + turn)
 
     return min(range(1, _LONGEST_BLOCK + 1), key=time_with)
 

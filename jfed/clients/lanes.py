@@ -166,7 +166,8 @@ def waves(width: int) -> ClientMap:
             return vectorised()(work, shared, clients)
         train = functools.partial(_alone if at_once == 1 else vectorised(), work, shared)
         kept, added = jax.eval_shape(lambda s, c: work.finish(s, c, work.start(s, c)), shared, tree.take(clients, 0))
-        return _in_waves(train, clients, at_once, (tree.zeros(kept, (count,)), tree.zeros(added)))
+        sums = tree.zeros(kept, (count,)), tree.zeros(added)
+        return _in_waves(train, _accelerators.for_waves(clients), at_once, sums)
 
     return map_fn
 

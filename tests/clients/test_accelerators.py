@@ -115,6 +115,15 @@ def test_blocks_divide_the_steps_of_equal_clients(monkeypatch, backend, size, ex
     ] == expected
 
 
+def test_blocks_suit_the_short_waves_of_a_cohort_too(monkeypatch):
+    seen = []
+    monkeypatch.setattr(_modelled_time, "block_length", lambda lengths, seconds: seen.append(lengths) or 1)
+    sizes = np.random.default_rng(0).geometric(0.1, 300)
+    cohort = sampling.full(steps=HASHING.steps)(data.population(np.zeros(sizes.sum()), sizes), KEY, 0)
+    jax.make_jaxpr(functools.partial(waves(100), HASHING, ()))(cohort._replace(examples=()))
+    np.testing.assert_allclose(seen[-1], -np.sort(-sizes)[::100], rtol=0.3)
+
+
 def width_of(size, count, *, examples=0, activations=1, frozen=0, state=()):
     """The default width for `count` clients; the other numbers are bytes."""
     constant = np.zeros(frozen, np.int8)

@@ -144,6 +144,13 @@ FAULTS = [
         "tests/experiment/test_seeds_side_by_side.py -k a_warning_stays",
     ),
     Fault(
+        "on GPUs: short waves take the blocks of the longest",
+        "jfed/clients/lanes.py",
+        "_accelerators.for_waves(clients)",
+        "clients",
+        "tests/clients/test_accelerators.py -k the_short_waves",
+    ),
+    Fault(
         "on GPUs: a winner of 0.7 is dropped where the default has become narrower",
         "jfed/clients/lanes.py",
         " or (choice.replaces(most) and not choice.in_lanes)",
