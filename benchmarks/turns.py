@@ -1,8 +1,8 @@
 """Measures how often the loops and branches of a program run, so that no count depends on a guess.
 
 `numbered` gives each loop of unknown length and each conditional a name that survives compilation for a GPU.
-`measured` runs the same program on the CPU, and counts the values of each predicate. XLA drops much of what no
-predicate depends on, but a deep model may train in full.
+`measured` runs the same program on the CPU, and counts the values of each predicate. JAX drops what no predicate
+depends on, so a model seldom trains.
 """
 
 import collections
@@ -14,6 +14,9 @@ from typing import Any
 import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
+
+from jfed._cpu._rewriting.lowering import is_marked
+from jfed._jax import passes
 
 Turns = dict[int, collections.Counter]
 """For each number of a loop or a conditional, how often its predicate had each value."""
@@ -64,6 +67,9 @@ class _Numbering:
     def _operations(self, eqn: JaxprEqn) -> list[JaxprEqn]:
         if eqn.params.get("branches_platforms"):  # a CPU would measure another branch than a GPU runs
             return [eqn]
+        if self._count is not None and is_marked(eqn):  # JAX would keep all of its body, but prunes that of a `jit`
+            body = self.within(eqn.params["jaxpr"])
+            return [passes.as_call(eqn, jax.jit(jaxpr_as_fun(body))).replace(effects=body.effects)]
         params, before = {name: self.within(value) for name, value in eqn.params.items()}, []
         if eqn.primitive.name in ("while", "cond"):
             number = next(self._numbers)

@@ -34,7 +34,6 @@ import jax.numpy as jnp
 import launches
 import numpy as np
 import optax
-import turns
 from launches import Counts
 
 from jfed import _sizes, algorithms, clients, core, data, local, models, report, run, sampling, tree
@@ -64,7 +63,6 @@ class Job(NamedTuple):
     epochs: int
     batch_size: int
     images: int = IMAGES
-    hidden: int = 256  # of the LSTM
 
     def __str__(self) -> str:
         partition = "roles" if self.model == "LSTM" else f"{self.num_clients}, alpha {self.alpha:g}"
@@ -74,7 +72,7 @@ class Job(NamedTuple):
         """The model, the local training and the clients, whose images are random."""
         if self.model == "LSTM":
             population, _, vocabulary = data.shakespeare()
-            model = models.char_lstm(len(vocabulary) + 1, hidden=self.hidden)
+            model = models.char_lstm(len(vocabulary) + 1, hidden=256)
             optimizer = optax.chain(optax.clip_by_global_norm(5.0), optax.sgd(1.0))
         else:
             make, shape = MODELS[self.model]
@@ -173,14 +171,8 @@ def of_six(seed: int) -> Iterator[dict]:
 
 
 def of_lstm(seed: int) -> Iterator[dict]:
-    """One row. A CPU would train for hours, so a tiny LSTM in the same lanes measures the turns of the loops."""
-    schedule, rounds = by_default(SHAKESPEARE)[0], 100
-    whole, arguments = run_of(SHAKESPEARE, map_of(schedule), rounds)
-    tiny, of_tiny = run_of(SHAKESPEARE._replace(hidden=2), map_of(schedule), rounds)
-    with gpus.tracing_for("a100"):
-        program, measuring = turns.Program(whole, *arguments), turns.Program(tiny, *of_tiny)
-    compiled = gpus.compiled(program.numbered, *arguments, target="a100", donate=[1], **QUICKLY)
-    counts = Counts(*(x / rounds for x in launches.counted(compiled, measuring.measured(of_tiny))))
+    """One row."""
+    counts = of_round(SHAKESPEARE, None, rounds=100)
     yield {"GB moved": counts.bytes / 1e9, "kernels": counts.kernels, "modelled s": counts.modelled_seconds}
 
 

@@ -158,10 +158,10 @@ def assert_close(params, expected, tolerance=1e-5):
         np.testing.assert_allclose(x, right, rtol=0, atol=tolerance, err_msg=jax.tree_util.keystr(path), strict=True)
 
 
-def assert_trains_as_one_device(model, batch, sizes, optimizer=ADAM, expected=None, **options):
+def assert_trains_as_one_device(model, batch, sizes, optimizer=ADAM, expected=None, tolerance=1e-5, **options):
     method = method_of(model, batch, sizes, optimizer, **options)
     state, loss = trained(method, method.init(model.init(jax.random.key(0))), batch)
     params, value = expected or on_one_device(model, batch, optimizer, microbatches=options.get("microbatches", 2))
-    assert_close(method.params(state), params)
+    assert_close(method.params(state), params, tolerance)
     assert loss == pytest.approx(value, rel=1e-5)
     return method, state
