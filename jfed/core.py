@@ -55,6 +55,7 @@ class Drawn:
       at_most: clients that can have a weight, if these are fewer than the slots; a secure sum then needs fewer bits.
       typical_steps: local steps of clients from the smallest to the largest; like `usual_steps`, they only shape the
         programs of accelerators.
+      runs: those that share a `vmap` around the client map, for the same purpose.
     """
 
     why: str = ""
@@ -67,6 +68,7 @@ class Drawn:
     at_once: int = dataclasses.field(default=0, repr=False)
     at_most: int = dataclasses.field(default=0, repr=False)
     typical_steps: tuple[int, ...] = dataclasses.field(default=(), repr=False)
+    runs: int = dataclasses.field(default=1, repr=False)
 
     def _compared(self) -> tuple[tuple[str, str, bool], int, int]:
         note = ("", "", False) if self.by_sampler else (self.why, self.cure, self.by_examples)

@@ -39,6 +39,7 @@ from launches import Counts
 from jfed import _sizes, algorithms, clients, core, data, local, models, report, run, sampling, tree
 from jfed.clients._modelled_time import Schedule, ends_in_lanes
 from jfed.clients.lanes import map_of, schedules, wave_for_runs
+from jfed.experiment.training._seeds import Batch
 from jfed.run._together import rounds_of_all
 
 KEY, IMAGES, ROUNDS = jax.random.key(0), 50_000, 20
@@ -204,7 +205,11 @@ def plain_rounds(params: Any, examples: Any, rows: jax.Array, longest: jax.Array
 def of_readme(seed: int) -> Iterator[dict]:
     """100 rounds in stretches of 10. Both programs train the same cohorts; plain JAX gets its batches from the host."""
     (model, work, _), every, seeds = README.parts(), 10, range(3)
-    method = algorithms.fedavg(work, client_map=lambda *given: clients.waves(wave_for_runs(*given, 3) or 1)(*given))
+
+    def in_one_program(*given: Any) -> tuple[core.Tree, core.Tree]:
+        return Batch(len(seeds), wave_for_runs(*given, len(seeds)) or 1).client_map()(*given)
+
+    method = algorithms.fedavg(work, client_map=in_one_program)
     sampler = sampling.uniform(README.cohort, steps=work.steps)
     runs = [(README.parts(seed)[2], method.init(model.init(KEY)), jax.random.key(seed)) for seed in seeds]
     firsts = np.arange(0, 100, every, dtype=np.int32)

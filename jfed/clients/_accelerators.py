@@ -23,7 +23,7 @@ from jfed import _machine, _validate, tree
 from jfed._jax import unread
 from jfed._programs import _memory
 from jfed.clients import _modelled_time
-from jfed.core import ClientWork, Cohort, Shared, Tree
+from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 
 _SHARE = 1 / 3  # of the memory beside examples and models, for the clients that train
 _SHARE_BESIDE_STATES = 1 / 8  # the states of all clients may take half, and a round copies those of its cohort
@@ -95,6 +95,15 @@ def for_waves(clients: Cohort) -> Cohort:
     return clients._replace(drawn=dataclasses.replace(clients.drawn, usual_clients=usual_count(clients)))
 
 
+def for_runs(client_map: ClientMap, runs: int) -> ClientMap:
+    """The same client map for several runs in a `vmap`, whose steps take longer than its own trace shows."""
+
+    def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
+        return client_map(work, shared, clients._replace(drawn=dataclasses.replace(clients.drawn, runs=runs)))
+
+    return map_fn
+
+
 def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) -> Tree:
     """Calls `step(t, carry)` until the longest client is done, and keeps the carries of those that are done.
 
@@ -162,4 +171,4 @@ def _block_length(step: Callable, carry: Tree, clients: Cohort) -> int:
         return 1
     width = np.size(clients.steps)
     of_waves = _modelled_time.typical_cohorts(clients, max(clients.drawn.usual_clients, width))[:, ::width]
-    return _modelled_time.block_length(of_waves.ravel().tolist(), cost.seconds(1))
+    return _modelled_time.block_length(of_waves.ravel().tolist(), cost.seconds(clients.drawn.runs))

@@ -105,6 +105,7 @@ def typical_cohorts(clients: Cohort, count: int) -> np.ndarray:
     """The local steps [cohorts, count] of some cohorts like those that a sampler draws, the longest first."""
     steps = clients.drawn.typical_steps or (clients.drawn.usual_steps or 8,) * len(_sizes.SHARES)
     offsets = np.array([0.1, 0.3, 0.5, 0.7, 0.9] if count <= 256 else [0.5])
+    offsets = 1 - (1 - offsets) ** (1 / clients.drawn.runs)  # runs in a `vmap` wait for the longest of them
     shares = (offsets[:, None] + np.arange(count)[None]) / count
     return np.round(np.interp(-np.log2(shares), -np.log2(_sizes.SHARES), steps)).astype(int)
 

@@ -16,7 +16,7 @@ import jfed
 from jfed import _machine, aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
 from jfed._jax import bodies
 from jfed._programs import _memory
-from jfed.clients import _modelled_time, cores, lanes, sharded, vectorised, waves
+from jfed.clients import _accelerators, _modelled_time, cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import _works
 from jfed.experiment._released._checksums import described
@@ -122,6 +122,15 @@ def test_blocks_suit_the_short_waves_of_a_cohort_too(monkeypatch):
     cohort = sampling.full(steps=HASHING.steps)(data.population(np.zeros(sizes.sum()), sizes), KEY, 0)
     jax.make_jaxpr(functools.partial(waves(100), HASHING, ()))(cohort._replace(examples=()))
     np.testing.assert_allclose(seen[-1], -np.sort(-sizes)[::100], rtol=0.3)
+
+
+def test_the_blocks_of_several_runs_are_fitted_to_the_time_of_all(monkeypatch):
+    seen = []
+    monkeypatch.setattr(_modelled_time, "block_length", lambda lengths, seconds: seen.append(seconds) or 1)
+    work = HASHING._replace(start=lambda shared, client: jnp.zeros(10**6), step=lambda s, c, carry, t: jnp.sin(carry))
+    for client_map in (waves(7), _accelerators.for_runs(waves(7), 3)):
+        jax.make_jaxpr(functools.partial(client_map, work, ()))(cohort_of(STEPS))
+    assert seen[1] == pytest.approx(3 * seen[0])
 
 
 def width_of(size, count, *, examples=0, activations=1, frozen=0, state=()):

@@ -25,8 +25,9 @@ from jfed._distributed import _closures, _processes, _sigterm
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
 from jfed._training import _choices
+from jfed.clients import _accelerators
 from jfed.clients.lanes import wave_for_runs
-from jfed.core import ClientWork, Cohort, Tree
+from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
@@ -56,6 +57,10 @@ class Batch(NamedTuple):
 
     seeds: int
     width: int  # of the waves of each
+
+    def client_map(self) -> ClientMap:
+        """Of each seed."""
+        return _accelerators.for_runs(clients.waves(self.width), self.seeds)
 
 
 def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) -> Batch | None:

@@ -99,7 +99,7 @@ def train(
         places = [functools.partial(mesh.replicate, mesh=device) for device in devices]
     elif batch is not None:
         messages.note(f"{cell.title} is too small to fill the device, so {batch.seeds} seeds train in one program")
-        cell, places = cell.with_values({"client_map": clients.waves(batch.width)}), places * batch.seeds
+        cell, places = cell.with_values({"client_map": batch.client_map()}), places * batch.seeds
         traced = dataclasses.replace(traced, parts=None)
     elif is_spread(cell):
         client_map, places[0] = over_devices(clients.lanes("auto"))
