@@ -15,9 +15,6 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
 
-from jfed._cpu._rewriting.lowering import is_marked
-from jfed._jax import passes
-
 Turns = dict[int, collections.Counter]
 """For each number of a loop or a conditional, how often its predicate had each value."""
 
@@ -67,9 +64,10 @@ class _Numbering:
     def _operations(self, eqn: JaxprEqn) -> list[JaxprEqn]:
         if eqn.params.get("branches_platforms"):  # a CPU would measure another branch than a GPU runs
             return [eqn]
-        if self._count is not None and is_marked(eqn):  # JAX would keep all of its body, but prunes that of a `jit`
-            body = self.within(eqn.params["jaxpr"])
-            return [passes.as_call(eqn, jax.jit(jaxpr_as_fun(body))).replace(effects=body.effects)]
+        if self._count is not None and eqn.primitive.name == "jfed_call":  # JAX prunes only calls that it knows
+            body = jax.jit(jaxpr_as_fun(self.within(eqn.params["jaxpr"])))
+            (call,) = jax.make_jaxpr(lambda *operands: body(*operands))(*(v.aval for v in eqn.invars)).eqns
+            return [call.replace(invars=eqn.invars, outvars=eqn.outvars)]
         params, before = {name: self.within(value) for name, value in eqn.params.items()}, []
         if eqn.primitive.name in ("while", "cond"):
             number = next(self._numbers)
