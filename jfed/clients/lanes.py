@@ -333,13 +333,17 @@ def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]
 
     Args:
       work: of one client.
-      shared: the inputs that all clients share.
+      shared: the inputs that all clients share, or their shapes.
       clients: the cohort; its shapes and `drawn` decide.
 
     Returns:
       At least one schedule; the first is the default. A cohort whose steps are not traced gets a single wave if that
       fits, which can be differentiated in reverse.
     """
+    if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(shared)):
+        found: list[Schedule] = []
+        jax.eval_shape(lambda *traced: found.extend(schedules(work, *traced)), shared, clients)
+        return found
     choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
     with _choices.convolutions(choice.convolutions):
         most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))

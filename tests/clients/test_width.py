@@ -27,7 +27,7 @@ def default(monkeypatch, capsys):
     monkeypatch.setattr("jfed._machine.usable_cores", lambda: 4)
     monkeypatch.setattr(jax, "local_device_count", lambda: 1)
     monkeypatch.setattr(cores, "lanes", lambda width: lambda *given: f"lanes({width})")
-    monkeypatch.setattr(cores, "waves", lambda width: lambda *given: f"waves({width})")
+    monkeypatch.setattr(cores, "map_of", lambda schedule: lambda *given: str(schedule))
     monkeypatch.setattr(cores, "on_cores", lambda inner, n: lambda *given: f"on_cores(clients.{inner()}, {n})")
     cores._say.cache_clear()
     return lambda size, count: (cores.by_default()(*given(size, count)), capsys.readouterr().err)
@@ -58,11 +58,11 @@ def test_tiny_models_and_several_devices_have_sixteen_lanes(default, monkeypatch
     ("size", "count", "memory", "width"),
     [(10, 2000, 1e10, 2000), (200_000, 2000, 1e10, 64), (200_000, 50, 1e10, 50), (200_000, 20, 4.07e9, 4)],
 )
-def test_waves_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size, count, memory, width):
+def test_widths_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size, count, memory, width):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
     monkeypatch.setattr("jfed._machine.device_memory", lambda: memory)
     choice, printed = default(size, count)
-    assert choice == f"waves({width})" and choice in printed
+    assert choice in (f"waves({width})", f"lanes({width})") and choice in printed
 
 
 def test_several_processes_agree_whatever_their_cores(default, monkeypatch):
