@@ -26,4 +26,4 @@ def test_a_comparison_learns_on_two_gpus(name, tmp_path):
         accuracies = [float(row["test accuracy, %"]) for row in csv.DictReader(file)]
     assert len(accuracies) == 2 and min(accuracies) > 65
     assert ("Tesla T4" in ran.stdout) == (name == "strategies")
-    assert ("seeds 0, 1 10/10" in ran.stderr) == (name == "seeds") and "1 of 2 accelerators" not in ran.stderr
+    assert ("each seed takes one" in ran.stderr) == (name == "seeds") and "1 of 2 accelerators" not in ran.stderr

@@ -399,6 +399,7 @@ def test_wrappers_for_meshes_keep_the_checksums_that_released_folders_hold():
         "GradientTransformationExtraArgs baa18312": compress.ef21(compress.sign()),
         "all_reduce eafa1314": collectives.compressed.ring(compress.sign()),
         "map_fn 34485e4b": clients.sharded(mesh.make(1), clients.lanes(1)),
+        "map_fn 1c140c6b": clients.vectorised(),
     }
     assert list(map(_checksums.described, values.values())) == list(values)
 

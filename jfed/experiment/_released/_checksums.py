@@ -92,10 +92,13 @@ def _parts(value: Any) -> Sequence[Any]:
     if value.__module__ == "jfed.models.model" and value.__name__ == "run":
         # Likewise without what the adapters of flax hold for `output=None`, `losses=None`, methods and fixed arrays.
         held = closure_of(value)
-        left_out = ("run", "sample", "fixed", "has_fixed", *(["output"] if held["output"] is None else []))
+        of_fixed_arrays = "fixed", "has_fixed", "collections", "others"
+        left_out = ("run", "sample", *of_fixed_arrays, *(["output"] if held["output"] is None else []))
         return [x for name, x in held.items() if name not in left_out and x is not _flax_losses.DEFAULT]
-    parts: list[Any] = [x for x in (value.__defaults__, _former_defaults(value)) if x]
     is_of_jfed = value.__globals__.get("__name__", "").startswith("jfed.")
+    has_later_default = is_of_jfed and value.__code__.co_varnames[: value.__code__.co_argcount][-1:] == ("retypes",)
+    defaults = (value.__defaults__ or ())[:-1] if has_later_default else value.__defaults__
+    parts: list[Any] = [x for x in (defaults, _former_defaults(value)) if x]
     later = _LATER_VARIABLES.get(value.__code__.co_qualname, ()) if is_of_jfed else ()
     parts += [x for name, x in closure_of(value).items() if name not in later]
     if is_outside_jax(value):
