@@ -1,5 +1,7 @@
 """Runs of many rounds, most of them of a method that compiles in no time."""
 
+import gc
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -107,11 +109,12 @@ def test_a_run_is_traced_and_compiled_once_wherever_its_state_lies_at_first(over
     traces = []
     method = METHOD._replace(round=lambda *given: (traces.append(1), METHOD.round(*given))[1])
     population, state = (POPULATION, 0.0) if over == "weak types" else mesh.replicate((POPULATION, START), mesh.make())
+    gc.collect()  # the programs of earlier tests go with their methods
     before = rounds._scan._cache_size()
     *_, last = run.iterate(method, by_key, population, state, KEY, rounds=6, every=2)
     half = population._replace(size=jnp.maximum(population.size // 2, 1))
     run.scan_rounds(method, by_key, half, last.state, KEY, rounds=2, start=5)
-    assert len(traces) == 1 and rounds._scan._cache_size() == before + 1
+    assert len(traces) == 1 and rounds._scan._cache_size() <= before + 1
 
 
 def distance(w, x):
