@@ -106,6 +106,15 @@ def varying_axes(tree: Tree) -> frozenset[str]:
     return frozenset().union(*map(_varying, jax.tree.leaves(tree)))
 
 
+@jax.custom_batching.custom_vmap
+def longest_of(steps: jax.Array) -> jax.Array:
+    """The most steps of any client, also over the runs of an outer `vmap`, whose loop then needs no second mask."""
+    return jnp.max(steps, initial=0)
+
+
+longest_of.def_vmap(lambda size, is_mapped, steps: (longest_of(steps), False))
+
+
 def is_sharded_explicitly(*arrays: jax.Array) -> bool:
     """Whether the type of any of these arrays says that one of its axes is split over devices."""
     return any(axis for x in arrays for axis in jax.typeof(x).sharding.spec)

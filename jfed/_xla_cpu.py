@@ -26,7 +26,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _machine
-from jfed._jax import compatibility
+from jfed._jax import compatibility, programs
 from jfed.core import Tree
 
 APPLIED = os.environ.get("JFED_XLA_WORKAROUNDS", "1") != "0"
@@ -123,8 +123,8 @@ def computed_once(x: jax.Array) -> jax.Array:
 def after(x: jax.Array, tree: Tree) -> jax.Array:
     """Returns `x`, which a CPU computes only after the leaves of `tree`.
 
-    `x` holds floats, of which -0.0 may become 0.0; the derivative is 0. It waits only for leaves of floats that are
-    placed on devices as `x` is.
+    `x` holds floats, of which -0.0 may become 0.0. It waits only for leaves of floats that are placed on devices as
+    `x` is.
     """
 
     def waiting(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:
@@ -133,10 +133,12 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
             bits = _plus_zero(bits, leaf)
         return computed_once(jax.lax.bitcast_convert_type(bits, x.dtype))  # else each reader repeats all of this
 
-    x = jax.lax.stop_gradient(x)
+    def waited(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:
+        return on_cpu(jax.lax.stop_gradient(x), leaves, cpu=waiting, default=lambda x, leaves: x)
+
     leaves = [leaf for leaf in jax.tree.leaves(tree) if jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.size]
     leaves = [leaf for leaf in leaves if placed_alike(x, leaf)]
-    return on_cpu(x, leaves, cpu=waiting, default=lambda x, leaves: x)
+    return programs.with_derivative_of_identity(waited, x, leaves)
 
 
 @functools.partial(jax.jit, inline=compatibility.INLINE)  # so that each shape is traced once

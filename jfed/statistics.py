@@ -53,7 +53,6 @@ def is_running(node: Any) -> bool:
     return isinstance(node, Running)
 
 
-@jax.custom_vjp
 def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     """Returns `output`, and defines `old - new` as the gradient at `old`.
 
@@ -73,12 +72,17 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     >>> print(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0)))(5.0))
     3.0
     """
+    return _jfed_measure(output, old, new)
+
+
+@jax.custom_vjp
+def _jfed_measure(output: Tree, old: Tree, new: Tree) -> Tree:
     del old, new
     return output
 
 
 def _measure_forward(output: Tree, old: Tree, new: Tree) -> tuple[Tree, tuple[Tree, Tree]]:
-    # Second derivatives are those of the loss alone.
+    # Second derivatives are those of the loss alone; the derivative of a round passes, see `_reverse.mending`.
     change = jax.lax.stop_gradient(jax.tree.map(lambda o, n: (o - n).astype(jnp.result_type(o)), old, new))
     if not _axis.varying_axes(change):
         return output, (change, None)
@@ -103,7 +107,7 @@ def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree,
     return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
 
 
-measure.defvjp(_measure_forward, _measure_backward)
+_jfed_measure.defvjp(_measure_forward, _measure_backward)
 
 
 def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:

@@ -37,8 +37,9 @@ import optax
 from launches import Counts
 
 from jfed import _sizes, algorithms, clients, core, data, local, models, report, run, sampling, tree
+from jfed.clients._choice import schedules, wave_for_runs
 from jfed.clients._modelled_time import Schedule, ends_in_lanes
-from jfed.clients.lanes import map_of, schedules, wave_for_runs
+from jfed.clients.lanes import map_of
 from jfed.experiment.training._seeds import Batch
 from jfed.run._together import rounds_of_all
 

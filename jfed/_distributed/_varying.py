@@ -15,12 +15,11 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _validate
+from jfed import _axis, _reverse, _validate
 from jfed._distributed import _explicit
-from jfed._jax import bodies, compatibility, operations, programs
+from jfed._jax import bodies, compatibility, operations, programs, retracing
 from jfed._programs import _dependence
 from jfed.core import Tree
-from jfed.tree import select
 
 _Axis = str | tuple[str, ...]
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -61,8 +60,7 @@ def on_each_device(where: str, function: Callable, *args: Any) -> Tree:
     operands = [*program.consts, *leaves]
     axes = tuple(name for name in manual if name in _axis.varying_axes(operands))
     results = _run(axes, program, *leaves)
-    jaxpr = program.jaxpr
-    whole = programs.built([*jaxpr.constvars, *jaxpr.invars], jaxpr.eqns, jaxpr.outvars, jaxpr, {})
+    whole = programs.with_constants_first(program)
     for name in axes:
         reads = _dependence.dependent(whole.jaxpr, [_axis.varies(x, name) for x in operands], {})
         results = [x if varies else as_invariant(x, name) for x, varies in zip(results, reads, strict=True)]
@@ -115,22 +113,13 @@ def _run(axes: tuple[str, ...], program: ClosedJaxpr, *operands: Any) -> list:
 
 def _results(run: Callable[..., list], eqn: JaxprEqn, operands: list) -> list:
     """The results of an operation, whose bodies `run` computes."""
-    match bodies.of(eqn):
-        case bodies.Checkpoint() as checkpoint:
-            return checkpoint.around(functools.partial(run, checkpoint.body))(*operands)
-        case bodies.CustomDerivative() as call:
-            return _with_derivative(run, eqn, call, operands)
-        case bodies.Once() as call:
-            return run(call.body, *operands)
-        case bodies.Scan() as loop:
-            return _scanned(run, loop, *loop.parts(operands))
-        case bodies.While() as loop:
-            return _repeated(run, loop, *loop.parts(operands))
-        case bodies.Cond() as cond if cond.by_platform:
-            branches = {name or "default": functools.partial(run, body) for name, body in cond.by_platform.items()}
-            return lax.platform_dependent(*operands[1:], **branches)
-        case bodies.Cond() as cond:
-            return lax.switch(operands[0], [functools.partial(run, body) for body in cond.bodies], *operands[1:])
+    holder = bodies.of(eqn)
+    if isinstance(holder, bodies.CustomDerivative):
+        return _with_derivative(run, eqn, holder, operands)
+    if eqn.primitive.name == bodies.REVERSIBLE:
+        return _reverse.call(functools.partial(run, *bodies.held(eqn), *operands))
+    if (results := retracing.results(run, eqn, operands)) is not None:
+        return results
     if eqn.primitive is lax.psum_p and all(isinstance(axis, int) for axis in eqn.params["axes"]):
         return [jnp.sum(x, eqn.params["axes"], dtype=x.dtype) for x in operands]  # of `vmap`; its transpose has no type
     if operations.kind(eqn) & operations.Kind.PLACEMENT and jax.sharding.get_abstract_mesh().are_all_axes_manual:
@@ -161,28 +150,6 @@ def _with_derivative(run: Callable[..., list], eqn: JaxprEqn, call: bodies.Custo
     reverse_mode = jax.custom_vjp(lambda *operands: run(call.body, *operands))
     reverse_mode.defvjp(lambda *operands: (run(call.body, *operands), operands), backward)
     return reverse_mode(*operands)
-
-
-def _scanned(run: Callable[..., list], loop: bodies.Scan, constants: list, carry: list, sequences: list) -> list:
-    def step(carry: list, rows: list) -> tuple[list, list]:
-        results = run(loop.body, *constants, *carry, *rows)
-        return results[: len(carry)], results[len(carry) :]
-
-    carry, stacks = lax.scan(step, carry, sequences, **loop.options)
-    return [*carry, *stacks]
-
-
-def _repeated(run: Callable[..., list], loop: bodies.While, of_test: list, of_body: list, carry: list) -> list:
-    """A loop of `vmap` has a test for each row, and keeps the rows that are done."""
-
-    def goes_on(carry: list) -> jax.Array:
-        return run(loop.test, *of_test, *carry)[0]
-
-    def step(carry: list) -> list:
-        after = run(loop.body, *of_body, *carry)
-        return select(goes_on(carry), after, carry) if loop.test.out_avals[0].shape else after
-
-    return lax.while_loop(lambda carry: jnp.any(goes_on(carry)), step, carry)
 
 
 def as_invariant(tree: Tree, axis_name: _Axis) -> Tree:

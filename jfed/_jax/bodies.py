@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
+from jax.extend.core import primitives as primitives_of_jax
 
 from jfed._jax import compatibility, operations
 
@@ -102,6 +103,11 @@ class Checkpoint(Once):
 
 class CustomDerivative(Once):
     """A call whose derivative is a rule in Python, and not that of its body."""
+
+    @property
+    def name(self) -> str:
+        """Of its function."""
+        return self.body.jaxpr.debug_info.func_name
 
     @property
     def constants(self) -> int | None:
@@ -192,6 +198,11 @@ class While(Holder):
         """The places of the carry among the inputs of its body."""
         return range(self.params["body_nconsts"], self.operands - self.params["cond_nconsts"])
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether it is a loop of `vmap`, whose test has a result for each row of the carry."""
+        return bool(self.test.out_avals[0].shape)
+
     def parts(self, values: Sequence) -> tuple[list, list, list]:
         """Divides values, one for each operand, into the constants of the test, those of the body, and the carry."""
         first = self.params["cond_nconsts"]
@@ -256,6 +267,15 @@ class ShardMap(Holder):
         )
 
 
+REVERSIBLE = "jfed_reversible"
+"""The name of the call of `jfed._reverse`, which only decides derivatives."""
+
+UNCHANGED = "jfed_unchanged"
+"""The name of the `custom_jvp` of `programs.with_derivative_of_identity`, which only decides derivatives too."""
+
+ONLY_FOR_GRADIENTS = {"_jfed_measure"}
+"""The names of jfed's `custom_vjp`s whose rules return something else than a derivative."""
+
 Kinds = tuple[type[Holder] | type[PlainForm], ...]
 
 _HOLDERS: dict[str, type[Holder]] = {
@@ -295,6 +315,11 @@ def with_bodies(eqn: JaxprEqn, bodies: Sequence[ClosedJaxpr]) -> JaxprEqn:
     holder = of(eqn)
     assert holder is not None
     return eqn.replace(params=holder.parameters_with(bodies))
+
+
+def as_plain_call(eqn: JaxprEqn, body: ClosedJaxpr) -> JaxprEqn:
+    """In place of an operation, the call of a program with the same operands and results."""
+    return eqn.replace(primitive=primitives_of_jax.closed_call_p, params={"call_jaxpr": body})
 
 
 def steps(eqn: JaxprEqn) -> int:

@@ -80,6 +80,21 @@ def current_trace() -> Any:
     return jnp.zeros(())._trace  # type: ignore[attr-defined]
 
 
+def is_transformed() -> bool:
+    """Whether this is called under any transformation, such as `jit`, `vmap` or `grad`."""
+    from jax._src import core
+
+    return not isinstance(core.trace_ctx.trace, core.EvalTrace)
+
+
+def was_differentiated(eqn: JaxprEqn) -> bool:
+    """Whether JAX has recorded an operation while it took a derivative within the program that holds it."""
+    from jax._src import source_info_util
+
+    names = eqn.source_info.name_stack.stack
+    return any(isinstance(name, source_info_util.Transform) and name.name == "jvp" for name in names)
+
+
 def result_types(compiled: Any) -> list:
     """The types of the results of a compiled function, with their layouts."""
     return list(compiled._executable.out_avals)

@@ -6,15 +6,16 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.extend import source_info_util
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
-from jfed._jax import compatibility
+from jfed._jax import bodies, compatibility
 
 
 def bound(eqn: Any, values: Sequence) -> list:
-    """The results of one operation on `values`. In a trace it keeps the line that wrote it."""
+    """The results of one operation on `values`. In a trace it keeps the line that wrote it, and the names around it."""
     functions, parameters = compatibility.arguments_of_bind(eqn)
-    with source_info_util.user_context(eqn.source_info.traceback):
+    names = source_info_util.current_name_stack() + eqn.source_info.name_stack
+    with source_info_util.user_context(eqn.source_info.traceback, name_stack=names):
         result = eqn.primitive.bind(*functions, *values, **parameters)
     return result if eqn.primitive.multiple_results else [result]
 
@@ -48,9 +49,39 @@ def built(
     return ClosedJaxpr(jaxpr, list(constants.values()))
 
 
+def with_constants_first(program: ClosedJaxpr) -> ClosedJaxpr:
+    """The same program without constants, which it takes as its first inputs."""
+    jaxpr = program.jaxpr
+    return built([*jaxpr.constvars, *jaxpr.invars], jaxpr.eqns, jaxpr.outvars, jaxpr, {})
+
+
+def can_be_called(program: ClosedJaxpr) -> bool:
+    """Whether a call of jfed may hold a program; the transformations of `Ref`s and checkify know only JAX's calls."""
+    jaxpr, eqns = program.jaxpr, bodies.equations(program.jaxpr)
+    variables = [*jaxpr.constvars, *jaxpr.invars, *(v for eqn in eqns for v in eqn.outvars)]
+    return are_arrays(variables) and not any(eqn.primitive.name == "check" for eqn in eqns)
+
+
+def without_high_primitives(program: ClosedJaxpr, *operands: Any) -> ClosedJaxpr:
+    """The program without JAX's "high" primitives, such as `jnp.nonzero` is from 0.12, which have no lowering."""
+    traced: Any = jax.jit(jaxpr_as_fun(program)).trace(*operands)
+    return traced.lojax.jaxpr
+
+
 def are_arrays(inputs: Sequence[Any]) -> bool:
     """Whether no input is a `Ref`, whose effects name its place among the inputs, so that these must not move."""
     return all(isinstance(v.aval, jax.core.ShapedArray) for v in inputs)
+
+
+def with_derivative_of_identity(function: Callable[..., jax.Array], x: jax.Array, *others: Any) -> jax.Array:
+    """Returns `function(x, *others)`, whose tangent is that of `x`. The function may pass through bits or integers."""
+
+    @jax.custom_jvp
+    def jfed_unchanged(x: jax.Array, *others: Any) -> jax.Array:
+        return function(x, *others)
+
+    jfed_unchanged.defjvp(lambda primals, tangents: (jfed_unchanged(*primals), tangents[0]))
+    return jfed_unchanged(x, *others)
 
 
 def is_compiling() -> bool:

@@ -38,6 +38,13 @@ def dependent(jaxpr: Jaxpr, inputs: Sequence[bool], labelled: Mapping[str, bool]
     return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, analysis)
 
 
+def axes_of_results(program: ClosedJaxpr, axes: Sequence[int | None], name: Any) -> list[int | None]:
+    """For a `vmap` of this name over some `axes` of the inputs, 0 for each result that may get one, and else None."""
+    uses_name = any(getattr(effect, "name", None) == name for effect in program.effects)
+    varies = dependent(program.jaxpr, [at is not None for at in axes], {})
+    return [0 if yes or uses_name else None for yes in varies]
+
+
 @dataclasses.dataclass
 class _Dependence(passes.Analysis[bool]):
     labelled: Mapping[str, bool]

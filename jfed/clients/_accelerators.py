@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _machine, _validate, tree
+from jfed import _axis, _machine, _validate, tree
 from jfed._jax import unread
 from jfed._programs import _memory
 from jfed.clients import _modelled_time
@@ -125,7 +125,7 @@ def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) 
         return lax.fori_loop(first, jnp.max(clients.steps, initial=0), masked, carry)
     if _validate.is_concrete(clients.steps):
         return lax.fori_loop(first, int(np.asarray(clients.steps).max(initial=0)), masked, carry)
-    length, longest = _block_length(step, carry, clients), longest_of(clients.steps)
+    length, longest = _block_length(step, carry, clients), _axis.longest_of(clients.steps)
     if length == 1 and not np.ndim(clients.steps):
         return lax.fori_loop(first, clients.steps, step, carry)
     if length == 1:
@@ -135,15 +135,6 @@ def steps_of_wave(step: Callable, carry: Tree, clients: Cohort, first: int = 0) 
         return lax.fori_loop(0, length, lambda i, carry: masked(first + number * length + i, carry), carry)
 
     return lax.fori_loop(0, -(-(longest - first) // length), block, carry)
-
-
-@jax.custom_batching.custom_vmap
-def longest_of(steps: jax.Array) -> jax.Array:
-    """The most steps of any client, also over the runs of an outer `vmap`, whose loop then needs no second mask."""
-    return jnp.max(steps, initial=0)
-
-
-longest_of.def_vmap(lambda size, is_mapped, steps: (longest_of(steps), False))
 
 
 def read_anew(shared: Tree) -> Tree:

@@ -14,7 +14,8 @@ from jax import lax
 from jfed import _machine, _origins, _validate, messages, tree
 from jfed._cpu import _cores
 from jfed._distributed import _processes
-from jfed.clients.lanes import lanes, map_of, schedules, suitable
+from jfed.clients._choice import schedules, suitable
+from jfed.clients.lanes import lanes, map_of
 from jfed.clients.sharded import assign
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 

@@ -14,19 +14,16 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _machine, _origins, _validate, tree
+from jfed import _axis, _machine, _origins, _reverse, _validate, tree
 from jfed._distributed import _varying
 from jfed._jax import compatibility
 from jfed._training import _choices
 from jfed.clients import _accelerators, _modelled_time, _shared_weights
+from jfed.clients._choice import TURNS as TURNS
+from jfed.clients._choice import WIDTHS as WIDTHS
+from jfed.clients._choice import schedules, suitable
 from jfed.clients._modelled_time import Schedule
-from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
-
-WIDTHS = (1, 4, 16, 64)
-TURNS = 6  # clients a lane trains at least, so that few lanes wait for the last client
-_CLEARLY = 0.85  # of the modelled time; runs in a `vmap` take longer to compile
-_SMALL = 250_000  # bytes of training state of a whole cohort that one core trains as fast as several
-_CACHE = 200_000  # bytes of training state in all lanes of a core; more do not stay in its cache
+from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
 
 @_origins.recorded
@@ -40,8 +37,6 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
         axis reaches the clients' steps, they run in every step).
       * Clients without steps cost no local step, absent ones (no weight either) nothing at all.
 
-    Reverse-mode differentiation through it is not defined; use `vectorised(max_steps=...)`.
-
     More lanes, L = `width`, keep an accelerator busier and need more memory; on a CPU one for each core (`on_cores`) is
     usually best. "auto" takes as many as fit a core's cache, and on an accelerator the lanes or `waves` with the
     shortest modelled time for the model and the clients' sizes.
@@ -51,8 +46,8 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
         _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
-        if retypes and compatibility.checks_types():
-            return _varying.on_each_device("lanes", lanes(width), work, shared, clients, False)
+        if retypes:
+            return _entered("lanes", lanes(width), work, shared, clients, False)
         if width == "auto" and _machine.on_accelerator():
             return map_of(schedules(work, shared, clients)[0])(work, shared, clients)
         if (way := _choices.of_job(work, shared).convolutions) != _choices.convolutions.value:
@@ -129,7 +124,7 @@ def waves(width: int) -> ClientMap:
 
     Clients of a wave start and finish together, which is cheaper than taking turns in `lanes`. In a round they wait for
     each other for at most the steps of the longest client. So waves suit clients of one size, and cohorts of many
-    waves. Memory and differentiation are as in `lanes`.
+    waves. Memory is as in `lanes`.
 
     On an accelerator, clients with few steps keep no copy of their dense layers, but the inputs and output gradients of
     these, if the optimizer is linear and this moves fewer bytes.
@@ -152,9 +147,7 @@ def waves(width: int) -> ClientMap:
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         with _choices.convolutions(_choices.of_job(work, shared).convolutions):
-            if compatibility.checks_types():
-                return _varying.on_each_device("waves", trained, work, shared, clients)
-            return trained(work, shared, clients)
+            return _entered("waves", trained, work, shared, clients)
 
     def trained(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         count = clients.ids.shape[0]
@@ -172,6 +165,13 @@ def waves(width: int) -> ClientMap:
     return map_fn
 
 
+def _entered(name: str, map_fn: Callable, *args: Any) -> tuple[Tree, Tree]:
+    """Calls a client map so that `jax.grad` goes through its loops, also in a `shard_map` that checks types."""
+    if compatibility.checks_types():
+        return _varying.on_each_device(name, _reverse.calling(map_fn), *args)
+    return _reverse.calling(map_fn)(*args)
+
+
 def _promoting(step: Callable) -> Callable:
     """The same step, whose results may have narrower dtypes than its carry, as they may behind the mask of a wave."""
     return lambda shared, client, carry, t: tree.select(jnp.asarray(True), step(shared, client, carry, t), carry)
@@ -181,7 +181,7 @@ def _in_waves(train: Callable, clients: Cohort, width: int, sums: tuple[Tree, Tr
     """Puts the results of the present clients into `sums`; `train` gets `width` of them, or one without an axis."""
     row_at, waiting = _queue(clients)
     if width > 1 and _machine.on_accelerator():  # a further wave of absent clients adds nothing
-        waiting = _accelerators.longest_of(waiting)
+        waiting = _axis.longest_of(waiting)
 
     def wave(number: jax.Array, sums: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
         row = row_at(number if width == 1 else number * width + jnp.arange(width))
@@ -264,26 +264,17 @@ def _queue(clients: Cohort) -> tuple[Callable[[jax.Array], jax.Array], jax.Array
 def vectorised(*, max_steps: int | None = None) -> ClientMap:
     """Trains all clients in parallel, each masked once it is done.
 
-    This is the reference for every other client map, and can be differentiated. Memory is C models; time is C times the
-    longest client's steps.
+    This is the reference for every other client map. Memory is C models; time is C times the longest client's steps.
 
-    With `max_steps`, a static bound on local steps, the map is a scan and can be differentiated in reverse; without it
-    the longest client decides, at run time. The bound must not be below the longest client's steps: if those are
-    traced, a longer client is cut short.
+    With `max_steps`, the steps run in loops of that fixed length, for whose end a GPU's host does not wait. It is no
+    bound: if a client has more steps, the loop runs again.
     """
     if max_steps is not None:
         _validate.at_least_one("vectorised", "max_steps", max_steps, "leave it out to run every client to its end")
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
-        if retypes and compatibility.checks_types():
-            return _varying.on_each_device("vectorised", vectorised(max_steps=max_steps), work, shared, clients, False)
-        if max_steps is not None and _validate.is_concrete(clients.steps):
-            longest = int(jnp.max(clients.steps, initial=0))
-            if longest > max_steps:
-                raise ValueError(
-                    f"vectorised(max_steps={max_steps}): a client of this cohort does {longest} steps; "
-                    f"raise max_steps to {longest}, or lower the clients' steps."
-                )
+        if retypes:
+            return _entered("vectorised", vectorised(max_steps=max_steps), work, shared, clients, False)
         clients = _accelerators.at_once(clients, clients.ids.shape[0])
         carry = jax.vmap(work.start, (None, 0))(shared, clients)
         if max_steps is None:
@@ -293,7 +284,10 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
         def advance(t, carry):
             return tree.select(t < clients.steps, step(shared, clients, carry, t), carry)
 
-        carry, _ = lax.scan(lambda c, t: (advance(t, c), None), carry, jnp.arange(max_steps))
+        def block(number: jax.Array, carry: Tree) -> Tree:
+            return lax.scan(lambda c, t: (advance(t, c), None), carry, number * max_steps + jnp.arange(max_steps))[0]
+
+        carry = lax.fori_loop(0, -(-_axis.longest_of(clients.steps) // max_steps), block, carry)
         return _finished(work, shared, clients, carry)
 
     return map_fn
@@ -315,87 +309,6 @@ def over_lanes(function: Callable, in_axes: tuple, width: int) -> Callable:
     return single
 
 
-def suitable(work: ClientWork, shared: Tree, clients: Cohort, cores: int) -> tuple[int, int]:
-    """The number of CPU cores, at most `cores`, and of lanes on each that suit a cohort; only shapes matter.
-
-    Tiny models take 1 and 16. Accelerators take no core, and the width of the first of `schedules`.
-    """
-    if _machine.on_accelerator():
-        return 0, schedules(work, shared, clients)[0].width
-    count, held = clients.ids.shape[0], _held(work, shared, clients)
-    if held * count < _SMALL:
-        return 1, 16
-    return cores, max(w for w in WIDTHS if w == 1 or (w * held <= _CACHE and w * cores * TURNS <= count))
-
-
-def schedules(work: ClientWork, shared: Tree, clients: Cohort) -> list[Schedule]:
-    """The client maps that fit an accelerator, by their modelled time; a winner of `jfed check` comes first.
-
-    Args:
-      work: of one client.
-      shared: the inputs that all clients share, or their shapes.
-      clients: the cohort; its shapes and `drawn` decide.
-
-    Returns:
-      At least one schedule; the first is the default. A cohort whose steps are not traced gets a single wave if that
-      fits, which can be differentiated in reverse.
-    """
-    if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(shared)):
-        found: list[Schedule] = []
-        jax.eval_shape(lambda *traced: found.extend(schedules(work, *traced)), shared, clients)
-        return found
-    choice, count = _choices.of_job(work, shared), _accelerators.usual_count(clients)
-    with _choices.convolutions(choice.convolutions):
-        most = _accelerators.width_for(work, shared, clients, _held(work, shared, clients))
-        if most == 1 or (most == clients.ids.shape[0] and _validate.is_concrete(clients.steps)):
-            return [Schedule(most)]
-        at_most = _accelerators.at_once(clients, most)
-        ranked = list(_modelled_time.Round(work, shared, at_most, count).ranked(most))
-        if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:
-            ranked.insert(0, Schedule(_modelled_time.evened(count, most)))
-    is_chosen = choice.replaces(ranked[0].width) or (choice.replaces(most) and not choice.in_lanes)
-    if choice.width is not None and choice.width <= most and is_chosen:
-        ranked.insert(0, Schedule(choice.width, choice.in_lanes))
-    return list(dict.fromkeys(ranked))
-
-
-def wave_for_runs(work: ClientWork, shared: Tree, clients: Cohort, runs: int) -> int | None:
-    """Chooses the width of waves for several runs that share a `vmap`.
-
-    Args:
-      work: of one client.
-      shared: the inputs that all clients of one run share.
-      clients: the cohort of one run.
-      runs: their number.
-
-    Returns:
-      The width; None unless the runs fit and take clearly less modelled time than one after another, and None if
-      `jfed check` has timed another width as faster than the default.
-    """
-    if _choices.of_job(work, shared).width is not None:
-        return None
-    count, held = _accelerators.usual_count(clients), _held(work, shared, clients)
-    most = _accelerators.width_for(work, shared, clients, held, runs)
-    at_most = _accelerators.at_once(clients, most)
-    if runs * most * held > _machine.device_memory() / 8:  # they may not have room even for a client each
-        return None
-    if _shared_weights.planned(work, shared, at_most, _modelled_time.evened(count, most)) is not None:
-        return None
-    model = _modelled_time.Round(work, shared, at_most, count)
-    alone = min(model.ranked(most).values())
-    schedule, together = next(iter(model.ranked(most, runs).items()))
-    return schedule.width if together < _CLEARLY * runs * alone else None
-
-
 def map_of(schedule: Schedule) -> ClientMap:
     """The client map that a schedule names."""
     return lanes(schedule.width) if schedule.in_lanes else waves(schedule.width)
-
-
-def _held(work: ClientWork, shared: Tree, clients: Cohort) -> int:
-    """The bytes of a client's training state."""
-    one = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
-    # A work that only computes a gradient carries nothing, but reads the model.
-    model = shared.params if isinstance(shared, Shared) else ()
-    carry = jax.eval_shape(work.start, shared, one)
-    return max(tree.nbytes(x) for x in (carry, model, one.state))

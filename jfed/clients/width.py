@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cpu, _machine, _validate
+from jfed.clients._choice import WIDTHS, suitable
 from jfed.clients._modelled_time import ends_in_lanes
-from jfed.clients.lanes import WIDTHS, lanes, over_lanes, suitable
+from jfed.clients.lanes import lanes, over_lanes
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 __all__ = ["WIDTHS", "Explanation", "choose", "explain", "in_use", "over_lanes"]

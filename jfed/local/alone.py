@@ -6,7 +6,7 @@ Notation: E examples.
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _validate
+from jfed import _machine, _reverse, _validate
 from jfed._distributed import _varying
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
@@ -49,6 +49,7 @@ def train(
 
 
 @_varying.named_on_any_types
+@_reverse.calling
 def pseudo_gradient(work: ClientWork, shared: Shared, size: jax.Array | int | None = None) -> Tree:
     """Runs a work for a single client outside a cohort.
 

@@ -11,7 +11,7 @@ import pytest
 from jfed import _machine, _sizes, algorithms, availability, data, local, run, sampling
 from jfed._programs import _launches
 from jfed.clients import _modelled_time
-from jfed.clients.lanes import schedules
+from jfed.clients._choice import schedules
 from jfed.clients.width import in_use
 
 KEY, STEPS = jax.random.key(0), np.array([30, 19, 14, 11, 8, 7, 5, 3, 2, 1])

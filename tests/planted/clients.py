@@ -152,7 +152,7 @@ FAULTS = [
     ),
     Fault(
         "on GPUs: a winner of 0.7 is dropped where the default has become narrower",
-        "jfed/clients/lanes.py",
+        "jfed/clients/_choice.py",
         " or (choice.replaces(most) and not choice.in_lanes)",
         "",
         "tests/experiment/test_check.py -k against_the_widest",

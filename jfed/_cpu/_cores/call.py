@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _stopwatch, _validate, tree
+from jfed import _cpu, _machine, _reverse, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
@@ -45,21 +45,22 @@ def jit_round(round_fn: Callable) -> "Jitted":
 def entered(round_fn: Callable) -> Callable:
     """The same round on automatic mesh axes, which a CPU computes by kernels if its model gains from them.
 
-    This holds for all rounds that it calls. The caller checks that it is pure.
+    This holds for all rounds that it calls, and `jax.grad` goes through their loops. The caller checks that it is pure.
     """
+    reversible = _reverse.calling(round_fn)
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
         before = _is_in_round.set(programs.is_compiling())
         try:
             if compatibility.checks_types():
-                return _varying.on_each_device("round", functools.partial(round_fn, **kwargs), *args)
-            return round_fn(*args, **kwargs)
+                return _varying.on_each_device("round", functools.partial(reversible, **kwargs), *args)
+            return reversible(*args, **kwargs)
         finally:
             _is_in_round.reset(before)
 
     # A round that is written for explicit axes leaves it to those within it to change the axes.
-    return _explicit.on_given_mesh(_cpu.with_kernels(outermost), as_given=_cpu.with_kernels(round_fn))
+    return _explicit.on_given_mesh(_cpu.with_kernels(outermost), as_given=_cpu.with_kernels(reversible))
 
 
 class Jitted:

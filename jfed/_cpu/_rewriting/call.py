@@ -79,14 +79,9 @@ def _marking() -> Iterator[None]:
 
 def marked(program: ClosedJaxpr, *operands: Any, kernels: bool = True) -> list[jax.Array]:
     """Calls a program as a marked one; without `kernels`, a CPU only avoids the operations that XLA is slow at."""
-    jaxpr = program.jaxpr
-    inputs = [*jaxpr.constvars, *jaxpr.invars]
-    eqns = list(bodies.equations(jaxpr))
-    has_refs = not programs.are_arrays([*inputs, *(v for eqn in eqns for v in eqn.outvars)])
-    if has_refs or any(eqn.primitive.name == "check" for eqn in eqns):  # their transformations know only JAX's calls
+    if not programs.can_be_called(program):
         return jaxpr_as_fun(program)(*operands)
-    closed = programs.built(inputs, jaxpr.eqns, jaxpr.outvars, jaxpr, {})
-    return marked_call.bind(*program.consts, *operands, jaxpr=closed, kernels=kernels)
+    return marked_call.bind(*program.consts, *operands, jaxpr=programs.with_constants_first(program), kernels=kernels)
 
 
 # Transformations.
@@ -112,11 +107,9 @@ def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr,
         pairs = zip(operands, axes, strict=True)
         operands = [jax.lax.broadcast(x, (axis.size,)) if at is None else x for x, at in pairs]
         axes = [at or 0 for at in axes]
-    varies = _dependence.dependent(jaxpr.jaxpr, [at is not None for at in axes], {})
-    has_axis = any(getattr(effect, "name", None) == axis.name for effect in jaxpr.effects)
-    if not any(at is not None for at in axes) and not has_axis:
-        return marked_call.bind(*operands, jaxpr=jaxpr, kernels=kernels), [None] * len(varies)
-    result_axes = [0 if yes or has_axis else None for yes in varies]
+    result_axes = _dependence.axes_of_results(jaxpr, axes, axis.name)
+    if all(at is None for at in (*axes, *result_axes)):
+        return marked_call.bind(*operands, jaxpr=jaxpr, kernels=kernels), result_axes
     options = {"axis_name": axis.name, "axis_size": axis.size, "spmd_axis_name": axis.spmd_name}
     mapped = jax.vmap(jaxpr_as_fun(jaxpr), tuple(axes), result_axes, **options)
     return _again(lambda: mapped(*operands), kernels), result_axes
@@ -143,12 +136,13 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
     """Two calls, of which the second is linear in the tangents, so that it can be transposed."""
     varies = [not isinstance(x, ad.Zero) for x in tangents]
     some, directions = ([x for x, yes in zip(xs, varies, strict=True) if yes] for xs in (primals, tangents))
-    linear, masks = [], set[int]()
+    linear, masks, operands = [], set[int](), set(map(id, primals))
 
     def results_and_residuals() -> tuple[list, list]:
         results, push = jax.linearize(_of_some(jaxpr, primals, varies), *some)
         linear.append(jax.make_jaxpr(push)(*directions))  # `push` itself may hold values of this trace
-        return results, list(linear[0].consts)
+        # An operand does not pass through the call, or a scan around it would keep a copy for each of its steps.
+        return results, [None if id(x) in operands else x for x in linear[0].consts]
 
     def forward(program: ClosedJaxpr) -> list[jax.Array]:
         computed = marked(program, kernels=kernels)
@@ -157,7 +151,8 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
 
     def pushed() -> list:
         # False times infinity is 0 only in a program that sees the bools.
-        given = [(x != 0).astype(x.dtype) if id(x) in masks else x for x in residuals]
+        given = [operand if x is None else x for x, operand in zip(residuals, linear[0].consts, strict=True)]
+        given = [(x != 0).astype(x.dtype) if id(x) in masks else x for x in given]
         return programs.evaluate(linear[0].jaxpr, [*given, *directions], programs.bound)
 
     results, residuals = programs.computed_by(forward, results_and_residuals)
@@ -211,9 +206,7 @@ def _are_zeros(jaxpr: Jaxpr) -> list[bool]:
 
 
 def _expanded(*operands: Any, jaxpr: ClosedJaxpr, kernels: bool) -> list:
-    """The call without JAX's "high" primitives, such as `jnp.nonzero` is from 0.12, which have no lowering."""
-    traced: Any = jax.jit(jaxpr_as_fun(jaxpr)).trace(*operands)
-    return marked(traced.lojax.jaxpr, *operands, kernels=kernels)
+    return marked(programs.without_high_primitives(jaxpr, *operands), *operands, kernels=kernels)
 
 
 marked_call.is_high = lambda *avals, jaxpr, **_: jaxpr.jaxpr.is_high  # type: ignore[method-assign]

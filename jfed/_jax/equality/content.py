@@ -97,11 +97,19 @@ def summary(program: ClosedJaxpr) -> list[str]:
             numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal) and not np.ndim(v.val)]
             options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
             shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]
-            yield f"{eqn.primitive.name} {numbers} {sorted(options)} {shapes}"
+            if not _only_decides_derivatives(eqn):
+                yield f"{eqn.primitive.name} {numbers} {sorted(options)} {shapes}"
             for one in bodies.inner(eqn):
                 yield from lines(one)
 
     return sorted([*lines(program.jaxpr), *(_number(x) for x in program.consts if not np.ndim(x))])
+
+
+def _only_decides_derivatives(eqn: JaxprEqn) -> bool:
+    holder = bodies.of(eqn)
+    if isinstance(holder, bodies.CustomJvp):
+        return holder.name == bodies.UNCHANGED
+    return eqn.primitive.name == bodies.REVERSIBLE
 
 
 def outline(jaxpr: Jaxpr) -> list[tuple]:

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, compress, messages, tree
+from jfed import _machine, _reverse, compress, messages, tree
 from jfed._jax import compatibility
 from jfed._programs import _executables
 from jfed._training import _keys, _optimizer, _secrets, _stepping
@@ -245,7 +245,7 @@ def mapped(
         if side.has_default_map and _is_traced_first():
             client = first_of(clients)
             jax.eval_shape(work.step, shared, client, jax.eval_shape(work.start, shared, client), 0)
-        return client_map(work, shared, clients)
+        return _reverse.call(lambda: client_map(work, shared, clients))
 
     if side.work.by_example:
         return train(shared)

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import tree
+from jfed import _axis, tree
 from jfed._jax import programs
 from jfed._programs._low_rank import Evaluation, Factors, Part, Parts, Sum
 from jfed.clients import _accelerators
@@ -55,7 +55,7 @@ def trained(plan: Plan, clients: Cohort, state: State, first: int, last: int) ->
     for place in (place for layer in plan.layers for place in layer.starts):
         carry[place] = [with_room(x) if x.ndim > 1 else x for x in carry[place]]
     # The steps are few, so blocks would save few waits.
-    return lax.fori_loop(first, jnp.minimum(_accelerators.longest_of(clients.steps), last), step, (carry, factors))
+    return lax.fori_loop(first, jnp.minimum(_axis.longest_of(clients.steps), last), step, (carry, factors))
 
 
 def formed(plan: Plan, state: State) -> Tree:

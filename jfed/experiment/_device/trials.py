@@ -12,8 +12,9 @@ from jfed import _sizes, messages
 from jfed._jax import bodies, operations
 from jfed._training import _choices, _declaration
 from jfed._training._choices import Choice
+from jfed.clients._choice import schedules
 from jfed.clients._modelled_time import Schedule
-from jfed.clients.lanes import map_of, schedules
+from jfed.clients.lanes import map_of
 from jfed.core import ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell, initial

@@ -26,7 +26,7 @@ from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
 from jfed._training import _choices
 from jfed.clients import _accelerators
-from jfed.clients.lanes import wave_for_runs
+from jfed.clients._choice import wave_for_runs
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell

@@ -1,0 +1,20 @@
+"""Lets `jax.grad` go through loops whose length is traced, such as those over clients and their local steps.
+
+`call` puts a function into an operation that compiles as the function does. Nothing else happens until that operation
+is differentiated, so no loop of jfed, and none of a user's hook, has to be written for reverse mode:
+
+    call      the operation. Its derivative keeps the operands, and computes the rest again, as `jax.checkpoint` does
+    linear    the tangent of a part with a loop: JAX's own in forward mode, and a backward pass if it is transposed
+    loops     the backward pass of one loop, which walks back from a fixed number of carries
+    tape      those carries
+    mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
+              `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
+    opening   finds the loops of a program
+    reads     finds which results of a program read which inputs
+
+So a public function whose roots may meet 0, or whose loops have a traced length, needs only `calling`.
+"""
+
+from jfed._reverse.call import call, calling
+
+__all__ = ["call", "calling"]

@@ -1,0 +1,48 @@
+"""Two rounds of every method under `jit`, `vmap`, `grad`, `jvp` and `checkpoint`, by every float that goes into them."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import problem
+import pytest
+from helpers.cases import cases
+from helpers.derivatives import as_float64, check_forward, check_reverse, moved, one_number
+from helpers.float64 import enable_x64
+from methods import IDS, KEY, METHODS, ON_NODES
+
+from jfed import clients
+
+ROUNDING = {"compressed both ways", "secure sum", "noise at clients", "summed as masked integers"}
+
+
+def floats_of(name):
+    """The float hyperparameters of a row."""
+    keywords = getattr(METHODS[name][1], "keywords", {})
+    return {option: value for option, value in keywords.items() if isinstance(value, float)}
+
+
+def two_rounds(name, client_map, changes):
+    """One number of the state and the loss, by changes of the first model, examples, weights and hyperparameters."""
+    work, maker = METHODS[name]
+    of_model, of_examples, of_weights, *others = changes
+    options = {option: x + change for (option, x), change in zip(floats_of(name).items(), others, strict=True)}
+    method = maker(work, client_map=client_map, **options)
+    cohort = problem.cohort_of(IDS, work)
+    examples = cohort.examples if name in ON_NODES else moved(cohort.examples, of_examples)
+    weight = cohort.weight * moved(jnp.ones(len(IDS)), of_weights)
+    cohort = cohort._replace(examples=as_float64(examples), weight=weight)
+
+    def one_round(state, t):
+        state, metrics = method.round(state, cohort, jax.random.fold_in(KEY, t))
+        return state, metrics.get("loss", 0.0)
+
+    return one_number(jax.lax.scan(one_round, method.init(moved(problem.PARAMS, of_model)), jnp.arange(2)))
+
+
+@pytest.mark.parametrize("check", cases(check_reverse, further=[check_forward]))
+@pytest.mark.parametrize("name", cases("fedadam", "mime", further=sorted(METHODS.keys() - {"fedadam", "mime"})))
+def test_the_derivatives_of_a_method_are_its_finite_differences(name, check):
+    with enable_x64(True):
+        check(functools.partial(two_rounds, name, clients.lanes(1)), np.zeros(3 + len(floats_of(name))))
