@@ -5,7 +5,7 @@ JAX with `jax.checkpoint`, or in DrJAX if that is installed. All find the same d
 
 Command: python benchmarks/gradient.py  # ten minutes on two cores
 
-Expected: about 5 forward runs. DrJAX trains all clients of a round for as long as the longest, and keeps all their steps.
+Expected: DrJAX trains all clients of a round for as long as the longest, and keeps all their steps.
 """
 
 import argparse
@@ -38,7 +38,7 @@ class Job(NamedTuple):
 
 def make_job(rounds: int) -> Job:
     """Clients of lognormal sizes, which hold the training images of Fashion-MNIST's small version five times."""
-    train, test = ({"x": one["x"].reshape(-1, 784) / np.float32(255), "y": one["y"]} for one in data.fashion_small())
+    train, test = ({"x": one["x"].reshape(-1, 784), "y": one["y"]} for one in data.fashion_small())
     rng = np.random.default_rng(0)
     sizes = np.clip(rng.lognormal(np.log(520), 0.45, CLIENTS), BATCH, 26 * BATCH).astype(int)
     rows = rng.integers(0, len(train["y"]), sizes.sum())

@@ -17,7 +17,7 @@ import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _axis
+from jfed import _axis, _reverse
 from jfed._jax import bodies, compatibility, dataflow
 from jfed._programs import _pruning
 from jfed.core import Tree
@@ -53,13 +53,15 @@ def is_running(node: Any) -> bool:
     return isinstance(node, Running)
 
 
+@_reverse.exact_after_training
 def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     """Returns `output`, and defines `old - new` as the gradient at `old`.
 
     A model calls it in training, so that the gradient of any loss updates its running statistics. It has no
     forward-mode derivative. The methods of jfed average the gradients of several calls; in a training loop of your own,
     `vjp` does that. In `jax.shard_map` with `check_vma=True`, statistics that several devices share get the mean of
-    their gradients. Around a map without such types they get the sum, so differentiate inside it.
+    their gradients. Around a map without such types they get the sum, so differentiate inside it. A
+    derivative through training sees only `output`.
 
     Args:
       output: the model's predictions.
@@ -72,11 +74,12 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     >>> print(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0)))(5.0))
     3.0
     """
-    return _jfed_measure(output, old, new)
+    with _reverse.for_optimizers():
+        return _measure(output, old, new)
 
 
 @jax.custom_vjp
-def _jfed_measure(output: Tree, old: Tree, new: Tree) -> Tree:
+def _measure(output: Tree, old: Tree, new: Tree) -> Tree:
     del old, new
     return output
 
@@ -107,7 +110,7 @@ def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree,
     return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
 
 
-_jfed_measure.defvjp(_measure_forward, _measure_backward)
+_measure.defvjp(_measure_forward, _measure_backward)
 
 
 def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:

@@ -120,8 +120,8 @@ def run_client(work, i=0, *, params=PARAMS, population=POPULATION, key=None, ste
 
 
 def examples_of(i: int) -> dict:
-    rows = slice(int(POPULATION.start[i]), int(POPULATION.start[i]) + int(SIZES[i]))
-    return {"x": np.asarray(POPULATION.examples["x"][rows]), "y": np.asarray(POPULATION.examples["y"][rows])}
+    rows = slice(SIZES[:i].sum(), SIZES[: i + 1].sum())
+    return {name: np.array(x)[rows] for name, x in POPULATION.examples.items()}
 
 
 def numpy_gradient(params, x, y):

@@ -273,9 +273,6 @@ REVERSIBLE = "jfed_reversible"
 UNCHANGED = "jfed_unchanged"
 """The name of the `custom_jvp` of `programs.with_derivative_of_identity`, which only decides derivatives too."""
 
-ONLY_FOR_GRADIENTS = {"_jfed_measure"}
-"""The names of jfed's `custom_vjp`s whose rules return something else than a derivative."""
-
 Kinds = tuple[type[Holder] | type[PlainForm], ...]
 
 _HOLDERS: dict[str, type[Holder]] = {

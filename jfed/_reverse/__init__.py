@@ -9,6 +9,7 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     tape      those carries
     mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
               `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
+    trained   applies that to a model's loss after training
     opening   finds the loops of a program
     reads     finds which results of a program read which inputs
 
@@ -16,5 +17,7 @@ So a public function whose roots may meet 0, or whose loops have a traced length
 """
 
 from jfed._reverse.call import call, calling
+from jfed._reverse.mending import constant_for_optimizers, for_optimizers
+from jfed._reverse.trained import as_trained, exact_after_training
 
-__all__ = ["call", "calling"]
+__all__ = ["as_trained", "call", "calling", "constant_for_optimizers", "exact_after_training", "for_optimizers"]

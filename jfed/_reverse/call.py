@@ -15,7 +15,6 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 from jax.interpreters import partial_eval as pe
 
-from jfed import tree
 from jfed._jax import bodies, compatibility, programs
 from jfed._programs import _dependence
 from jfed._reverse import linear, mending, opening, reads
@@ -46,9 +45,16 @@ def calling(function: _Function) -> _Function:
 
     @functools.wraps(function)
     def calling_fn(*args: Any, **kwargs: Any) -> Tree:
-        return call(functools.partial(function, *args, **kwargs))
+        return call(lambda: function(*map(_entered, args), **{name: _entered(x) for name, x in kwargs.items()}))
 
     return cast(_Function, calling_fn)
+
+
+def _entered(argument: Any) -> Any:
+    """Copies the tracers of `jax.jvp` into the call, since `lax.stop_gradient` would take their tangents off unseen."""
+    if not any(isinstance(x, ad.JVPTracer) for x in jax.tree.leaves(argument)):
+        return argument
+    return jax.tree.map(lambda x: x.copy() if isinstance(x, ad.JVPTracer) else x, argument)
 
 
 def bound(program: ClosedJaxpr, *operands: Any) -> list[jax.Array]:
@@ -81,7 +87,7 @@ def _body(parameters: Mapping[str, Any]) -> ClosedJaxpr:
 
 
 def _nbytes(program: ClosedJaxpr) -> int:
-    return tree.nbytes(program.out_avals)
+    return reads.nbytes(program.out_avals)
 
 
 def _have_tangents(program: ClosedJaxpr, varies: Sequence[bool]) -> list[bool]:

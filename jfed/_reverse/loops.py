@@ -14,7 +14,7 @@ from jax import lax
 from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _axis, tree
+from jfed import _axis
 from jfed._jax import bodies, dataflow, programs, retracing
 from jfed._reverse import linear, reads, tape
 from jfed._reverse.linear import chosen, replaced
@@ -113,7 +113,7 @@ class Loop:
             written, carry = tape.carry_before(step, written, t)
             found = programs.run(pull, *of_test, *constants, *replaced(first, stored, carry), *of_carry)
             after = list(map(jnp.add, sums, found[: len(sums)])), found[len(sums) :]
-            return written, *tree.select(_is_taken(t, steps), after, (sums, of_carry))
+            return written, *_if_taken(t, steps, after, (sums, of_carry))
 
         given = replaced(_zeros(first), is_given, chosen(cotangents, is_given))
         start = written, _zeros(chosen(constants, derivative.constants)), chosen(given, live)
@@ -216,7 +216,11 @@ def _zeros(arrays: Sequence) -> list:
 
 def _for_all_runs(step: Callable[[list], list], steps: jax.Array) -> tape.Step:
     """The runs of a `vmap` around a gradient take equally many steps, since else each step would mask a whole tape."""
-    return lambda t, carry: tree.select(_is_taken(t, steps), step(carry), carry)
+    return lambda t, carry: _if_taken(t, steps, step(carry), carry)
+
+
+def _if_taken(t: jax.Array, steps: jax.Array, after: Any, before: Any) -> Any:
+    return jax.tree.map(functools.partial(jnp.where, _is_taken(t, steps)), after, before)
 
 
 @jax.custom_batching.custom_vmap

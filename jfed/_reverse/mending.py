@@ -5,11 +5,13 @@ program's derivative another than its finite difference. A square root gets the 
 infinity that becomes NaN wherever a norm or Adam's second moment is 0.
 """
 
+import contextlib
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
@@ -17,6 +19,17 @@ from jfed._jax import axes, bodies, compatibility, operations, passes
 
 ENTERED = (*passes.TRANSPARENT, bodies.ShardMap)
 """The operations whose derivatives are those of their bodies."""
+
+
+def for_optimizers() -> contextlib.AbstractContextManager:
+    """Declares that the `stop_gradient`s and `custom_vjp`s in a block have served, even if no gradient has met them."""
+    return source_info_util.transform_name_stack("jvp")
+
+
+def constant_for_optimizers(arrays: Any) -> Any:
+    """A `stop_gradient` that a derivative through training passes."""
+    with for_optimizers():
+        return lax.stop_gradient(arrays)
 
 
 def mended(program: ClosedJaxpr) -> ClosedJaxpr:
@@ -37,7 +50,7 @@ def mended(program: ClosedJaxpr) -> ClosedJaxpr:
             return eqn.replace(primitive=_root)
         if has_served and eqn.primitive.name == "stop_gradient":
             return eqn.replace(primitive=lax.copy_p)
-        if isinstance(holder, bodies.CustomVjp) and (has_served or holder.name in bodies.ONLY_FOR_GRADIENTS):
+        if has_served and isinstance(holder, bodies.CustomVjp):
             return bodies.as_plain_call(eqn, within(holder.body, has_served))
         if not isinstance(holder, ENTERED):
             return eqn

@@ -30,6 +30,11 @@ def is_float(aval: Any) -> bool:
     return jnp.issubdtype(aval.dtype, jnp.inexact)
 
 
+def nbytes(arrays: Sequence[Any]) -> int:
+    """The bytes of some arrays, or of their types."""
+    return sum(x.size * x.dtype.itemsize for x in arrays)
+
+
 def _of_results(program: ClosedJaxpr, analysis: "_Reads") -> list[int]:
     each = [1 << place if analysis.passes(aval) else 0 for place, aval in enumerate(program.in_avals)]
     return passes.propagate(program, each, analysis)

@@ -15,6 +15,7 @@ import numpy as np
 from jax import lax
 
 from jfed import _axis, _machine
+from jfed._reverse import reads
 
 FEWEST_SLOTS, MOST_SLOTS = 3, 32
 _SHARE = 1 / 32  # of the memory, for the slots of one loop
@@ -35,8 +36,7 @@ class Tape(NamedTuple):
 def empty(carry: list, steps: jax.Array) -> Tape:
     """A tape for such carries, whose slots depend on the memory and not on the number of `steps`."""
     memory = _machine.device_memory() if _machine.on_accelerator() else _machine.host_memory()
-    nbytes = sum(x.size * x.dtype.itemsize for x in carry)
-    slots = int(np.clip(_SHARE * memory / max(nbytes, 1), FEWEST_SLOTS, MOST_SLOTS))
+    slots = int(np.clip(_SHARE * memory / max(reads.nbytes(carry), 1), FEWEST_SLOTS, MOST_SLOTS))
     carries = [_axis.typed_like(jnp.zeros((slots, *x.shape), x.dtype), (x, steps)) for x in carry]
     return Tape(carries, *_axis.typed_like((jnp.zeros(slots, jnp.int32), jnp.int32(0)), steps))
 

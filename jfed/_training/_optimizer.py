@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _axis, _validate, messages, tree
+from jfed import _axis, _reverse, _validate, messages, tree
 from jfed._training import _keys
 from jfed.core import Tree
 
@@ -214,4 +214,4 @@ def evaluated(params: Tree, state: Tree) -> Tree:
 
         moved = jax.tree.map(one, held.z, params, is_leaf=lambda node: isinstance(node, optax.MaskedNode))
         params = tree.with_running(moved, params)
-    return params
+    return _reverse.as_trained(params)

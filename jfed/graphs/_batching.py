@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _axis, tree
+from jfed import _axis, _reverse, tree
 from jfed._cpu._kernels import sparse
 from jfed._training._linked import InGraph
 from jfed.core import Tree
@@ -41,6 +41,7 @@ class _Layout(NamedTuple):
     places: jax.Array  # [B], of each example among the block's nodes or graphs
 
 
+@_reverse.exact_after_training
 def on_block(
     function: Callable[[Block, jax.Array, Tree, Tree], Tree],
     x: InGraph,
@@ -75,7 +76,8 @@ def on_block(
     each = x.store.on_host
     if by_parts and x.store.of_nodes and sizes[-2].nodes >= each.nodes.max() and sizes[-2].edges >= each.edges.max():
         branches[-1] = functools.partial(_part_by_part, branches[-2])
-    return _switch(tuple(branches), _largest_of_lanes(too_small), params, (layout, rest))
+    with _reverse.for_optimizers():
+        return _switch(tuple(branches), _largest_of_lanes(too_small), params, (layout, rest))
 
 
 def whole(store: Store) -> Block:

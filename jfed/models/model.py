@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _marks, _origins
+from jfed import _cpu, _marks, _origins, _reverse
 from jfed._programs import _head
 from jfed.core import Tree
 from jfed.models import _buffers
@@ -103,7 +103,8 @@ def from_nnx(
             else:
                 value = functools.reduce(lambda tree, name: tree[str(name)], path, params)
             if is_running(value):
-                value = _buffers.rounded_like(jax.lax.stop_gradient(value.value), _fixed_arrays.value_of(leaf))
+                value = _reverse.constant_for_optimizers(value.value)
+                value = _buffers.rounded_like(value, _fixed_arrays.value_of(leaf))
             _insert(state, path, value)
         module = nnx.merge(graphdef, state, copy=True)
         module.eval() if key is None else module.train()
@@ -228,7 +229,8 @@ def from_linen(
             _flax_losses.announce(sources)
         variables = {"params": params}
         if has_statistics:
-            old = _buffers.rounded_like(jax.lax.stop_gradient(params["batch_stats"].value), collections["batch_stats"])
+            old = _reverse.constant_for_optimizers(params["batch_stats"].value)
+            old = _buffers.rounded_like(old, collections["batch_stats"])
             variables = {"params": params["params"], "batch_stats": old}
         called = evaluated if key is None else trained
         if request is None:
@@ -311,6 +313,7 @@ def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) 
     return Model(init, _marks.add(apply_and_measure_fn if has_statistics else apply_fn, call=call_fn)), run
 
 
+@_reverse.exact_after_training
 def _measured(
     run: Callable, head: str | None, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None
 ) -> tuple[jax.Array | None, Tree]:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
+from jfed import _reverse
 from jfed.tree import wide
 
 # The backward pass stores the results of tanh; computing the rest again is quicker than storing it.
@@ -54,6 +55,7 @@ def _gru(gates: jax.Array, u_n: jax.Array, hw_n: jax.Array, h: jax.Array) -> jax
     return (1.0 - z) * jnp.tanh(u_n + r * hw_n) + z * h
 
 
+@_reverse.exact_after_training
 def recur(cell: Callable, u: jax.Array, w: jax.Array, state: tuple[jax.Array, ...]) -> jax.Array:
     """Runs a recurrent cell over all steps of a sequence.
 
@@ -66,7 +68,8 @@ def recur(cell: Callable, u: jax.Array, w: jax.Array, state: tuple[jax.Array, ..
     >>> recur(lstm_cell, u, w, (zeros, zeros)).shape
     (7, 2, 3)
     """
-    return _recur(cell, u, w, state)
+    with _reverse.for_optimizers():
+        return _recur(cell, u, w, state)
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _validate, messages, tree
+from jfed import _cpu, _machine, _reverse, _validate, messages, tree
 from jfed._distributed import _explicit, _varying
 from jfed._jax import compatibility
 from jfed._jax.equality.content import Traced
@@ -62,6 +62,7 @@ def evaluate(metrics: Metrics, params: Tree, examples: Tree, *, batch_size: int 
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))
+@_reverse.calling
 def _evaluate(metrics: Traced, batch_size: int, params: Tree, examples: Tree) -> dict[str, jax.Array]:
     size = jax.tree.leaves(examples)[0].shape[0]
 
@@ -124,6 +125,7 @@ def _means_of_clients(sums: dict[str, jax.Array], pooled: bool) -> dict[str, jax
 
 
 @functools.partial(jax.jit, static_argnums=range(4))
+@_reverse.calling
 def _evaluate_clients(
     metrics: Traced,
     batch_size: int,
@@ -260,6 +262,7 @@ def evaluate_adapted(
 
 
 @functools.partial(jax.jit, static_argnums=range(6))
+@_reverse.calling
 def _evaluate_adapted(
     metrics: Traced,
     work: ClientWork,

@@ -1,4 +1,4 @@
-"""Two rounds of every method under `jit`, `vmap`, `grad`, `jvp` and `checkpoint`, by every float that goes into them."""
+"""Two rounds of every method under `jit`, `vmap`, `grad`, `jvp` and `checkpoint`, by each float that goes in."""
 
 import functools
 
@@ -12,15 +12,16 @@ from helpers.derivatives import as_float64, check_forward, check_reverse, moved,
 from helpers.float64 import enable_x64
 from methods import IDS, KEY, METHODS, ON_NODES
 
-from jfed import clients
+from jfed import clients, models
 
+SHAPES = {"rates", "fraction", "keep"}  # floats that fix a shape
 ROUNDING = {"compressed both ways", "secure sum", "noise at clients", "summed as masked integers"}
 
 
 def floats_of(name):
     """The float hyperparameters of a row."""
     keywords = getattr(METHODS[name][1], "keywords", {})
-    return {option: value for option, value in keywords.items() if isinstance(value, float)}
+    return {option: value for option, value in keywords.items() if isinstance(value, float) and option not in SHAPES}
 
 
 def two_rounds(name, client_map, changes):
@@ -38,11 +39,20 @@ def two_rounds(name, client_map, changes):
         state, metrics = method.round(state, cohort, jax.random.fold_in(KEY, t))
         return state, metrics.get("loss", 0.0)
 
-    return one_number(jax.lax.scan(one_round, method.init(moved(problem.PARAMS, of_model)), jnp.arange(2)))
+    first = as_float64(method.init(moved(problem.PARAMS, of_model)))
+    return one_number(jax.lax.scan(one_round, first, jnp.arange(2)))
+
+
+@pytest.fixture(autouse=True)
+def float64(monkeypatch):
+    with enable_x64(True):
+        base = models.from_pair(None, problem.logits), as_float64(problem.PARAMS)
+        monkeypatch.setattr(problem, "LORA", models.lora(*base, rank=2, alpha=3.0, trains="b"))
+        yield
 
 
 @pytest.mark.parametrize("check", cases(check_reverse, further=[check_forward]))
 @pytest.mark.parametrize("name", cases("fedadam", "mime", further=sorted(METHODS.keys() - {"fedadam", "mime"})))
 def test_the_derivatives_of_a_method_are_its_finite_differences(name, check):
-    with enable_x64(True):
-        check(functools.partial(two_rounds, name, clients.lanes(1)), np.zeros(3 + len(floats_of(name))))
+    off_kinks = np.array([0.03, 0.0, 0.0, *(0.0 for _ in floats_of(name))])  # the problem has a bias of 0
+    check(functools.partial(two_rounds, name, clients.lanes(1)), off_kinks)

@@ -167,8 +167,8 @@ FAULTS = [
     Fault(
         "reader: an operation loses its line",
         "jfed/_jax/programs.py",
-        "user_context(eqn.source_info.traceback)",
-        "user_context(None)",
+        "user_context(eqn.source_info.traceback,",
+        "user_context(None,",
         "tests/programs/test_spellings.py -k mlp",
     ),
 ]

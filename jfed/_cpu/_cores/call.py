@@ -109,7 +109,8 @@ class Jitted:
         plan, results = (None, None) if device is None else self._planned(args, device)
         if plan is None:
             try:
-                return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
+                results = _executables.call(self._jitted, 0, *args, donated=self._donated(args))
+                return results if device is not None else _reverse.as_trained(results)
             except Exception:
                 # A `vmap` over an explicit axis, such as one over seeds, splits arrays whose types did not show it.
                 if _validate.is_concrete(leaves) or _explicit.mesh_of(leaves) is None:

@@ -27,6 +27,7 @@ from optax.tree import add, scale
 
 from jfed import _validate, declare, tree
 from jfed._cpu import _cores
+from jfed._reverse import constant_for_optimizers
 from jfed._training import _labels
 from jfed._training._declaration import UPDATE, Message, Round, wrapped
 from jfed._training._influence import handles_noise
@@ -134,7 +135,7 @@ def fedmatch(
         others, valid = client.state["helpers"], client.state["there"]
         known = ~real | ~unlabelled(examples["y"])
         value, own = jax.value_and_grad(without_labels)(
-            psi, jax.lax.stop_gradient(sigma), others, valid, examples["x"], jax.random.fold_in(key, 1), known
+            psi, constant_for_optimizers(sigma), others, valid, examples["x"], jax.random.fold_in(key, 1), known
         )
         count = jnp.maximum(jnp.sum(real), 1).astype(float)
         mean = mean_of(sums)

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _cpu, _marks, _stopwatch, _torch, _validate, messages, tree
+from jfed import _cpu, _marks, _reverse, _stopwatch, _torch, _validate, messages, tree
 from jfed._distributed import _closures
 from jfed._jax import compatibility, programs
 from jfed.core import Tree
@@ -138,12 +138,13 @@ class Converted:
         _marks.add(model.apply, torch=self, scales_bytes=True, call=call_fn)
         return model if self._head is None else with_head(model, both_fn, _path(self._head))
 
+    @_reverse.exact_after_training
     def _measured(self, run: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
         """The result of `run`; in training its gradient updates the running statistics."""
         arrays = self._arrays(params)
         old = {name: arrays[name] for name in self._training.updates}
         real = None if real is None else real | ~jnp.any(real)
-        found, new = run(arrays | jax.lax.stop_gradient(old), x, key, real)
+        found, new = run(arrays | _reverse.constant_for_optimizers(old), x, key, real)
         if key is None or not old:
             return found
         labels.statistics(old, old | new)

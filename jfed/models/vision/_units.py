@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate
+from jfed import _marks, _reverse, _validate
 from jfed._xla_cpu import computed_once
 from jfed.core import Tree
 from jfed.models import layers
@@ -150,6 +150,7 @@ def normalised(mode: Mode, layer: Tree, x: jax.Array) -> jax.Array:
 
 
 @labels.layer
+@_reverse.exact_after_training
 def _norm(layer: Tree, x: jax.Array, mode: Mode) -> jax.Array:
     scale, bias = layer["scale"], layer["bias"]
     if mode.norm.kind == "group":
@@ -157,7 +158,7 @@ def _norm(layer: Tree, x: jax.Array, mode: Mode) -> jax.Array:
     elif mode.trains:
         y = _measured(x, scale, bias, (layer["mean"].value, layer["var"].value), mode.real)
     else:
-        mean, variance = jax.lax.stop_gradient((layer["mean"].value, layer["var"].value))
+        mean, variance = _reverse.constant_for_optimizers((layer["mean"].value, layer["var"].value))
         y = _norms.fixed_norm(x, scale, bias, mean, variance, epsilon=_EPSILON)
     return y.astype(x.dtype)
 

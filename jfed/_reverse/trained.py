@@ -1,0 +1,38 @@
+"""Lets a model have its true derivative at parameters that training has just returned.
+
+The gradient of a model with batch normalisation is no derivative: at its running statistics it is their update, or 0.
+An optimizer needs that, but a loss after training would pass it back through the rounds. A model cannot see which of
+the two it is asked for, so training notes the tracers that it returns. A gradient for an optimizer makes new ones.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+import jax
+
+from jfed._reverse.call import calling
+from jfed.core import Tree
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+_results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()
+
+
+def as_trained(results: Tree) -> Tree:
+    """Notes the results of training, and returns them."""
+    _results.update({id(x): x for x in jax.tree.leaves(results) if isinstance(x, jax.core.Tracer)})
+    return results
+
+
+def exact_after_training(function: _Function) -> _Function:
+    """The same part of a model, which goes through `call` if an argument holds a result of training."""
+
+    @functools.wraps(function)
+    def exact_fn(*args: Any, **kwargs: Any) -> Tree:
+        if _results and any(id(x) in _results for x in jax.tree.leaves((args, kwargs))):
+            return calling(function)(*args, **kwargs)
+        return function(*args, **kwargs)
+
+    return cast(_Function, exact_fn)

@@ -1,0 +1,142 @@
+"""A gradient through rounds of users' models, with running statistics or recurrent cells, on each client map."""
+
+import functools
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from helpers import through_training as job
+from helpers.cases import cases
+from helpers.derivatives import check_forward, check_reverse, moved
+from helpers.float64 import enable_x64
+
+from jfed import clients, local, mesh, models, statistics
+
+ROWS, IMAGES, TOKENS = job.examples_of((5,)), job.examples_of((8, 8, 3)), job.examples_of((4,), (4,))
+WIDE = {"dtype": jnp.float64, "param_dtype": jnp.float64}
+
+
+class Normalised(nn.Module):
+    @nn.compact
+    def __call__(self, x, train=False):
+        h = nn.BatchNorm(not train, momentum=0.5, force_float32_reductions=False, **WIDE)(nn.Dense(4, **WIDE)(x))
+        return nn.Dense(3, **WIDE)(jnp.tanh(h))
+
+
+class Recurrent(nn.Module):
+    @nn.compact
+    def __call__(self, x):
+        return nn.Dense(3, **WIDE)(nn.RNN(nn.OptimizedLSTMCell(4, **WIDE))(nn.Embed(3, 4, **WIDE)(x)))
+
+
+class Convolutional(nnx.Module):
+    def __init__(self, rngs):
+        self.conv = nnx.Conv(3, 4, (3, 3), rngs=rngs, **WIDE)
+        self.norm, self.drop = nnx.BatchNorm(4, momentum=0.5, rngs=rngs, **WIDE), nnx.Dropout(0.2, rngs=rngs)
+        self.head = nnx.Linear(64, 3, rngs=rngs, **WIDE)
+
+    def __call__(self, x):
+        h = nnx.max_pool(jnp.tanh(self.norm(self.conv(x))), (2, 2), (2, 2))
+        return self.head(self.drop(h.reshape(len(h), -1)))
+
+
+def in_equinox():
+    eqx = pytest.importorskip("equinox")
+
+    def make(key):
+        norm = eqx.nn.BatchNorm(4, "batch", momentum=0.5, mode="ema")
+        return eqx.nn.Sequential([eqx.nn.Linear(5, 4, key=key), norm, eqx.nn.Linear(4, 3, key=key)])
+
+    return models.from_equinox(make), ROWS
+
+
+MODELS = {
+    "Linen, BatchNorm": lambda: (models.from_linen(Normalised(), ROWS["x"][:2]), ROWS),
+    "Linen, LSTM": lambda: (models.from_linen(Recurrent(), TOKENS["x"][:2]), TOKENS),
+    "NNX, convolution and BatchNorm": lambda: (models.from_nnx(Convolutional), IMAGES),
+    "Equinox, BatchNorm": in_equinox,
+    "jfed's LSTM": lambda: (models.char_lstm(3, embedding=2, hidden=4), TOKENS),
+    "jfed's ResNet, BatchNorm": lambda: (models.resnet(20, (8, 8, 3), 3, norm="batch"), IMAGES),
+}
+MAPS = {
+    "on_cores": lambda: clients.on_cores(clients.lanes(1), 2),
+    "lanes": lambda: clients.lanes(2),
+    "sharded": lambda: clients.sharded(mesh.make((2,)), clients.lanes(1)),
+    "a GPU's default": lambda: None,
+}
+
+
+@pytest.fixture(autouse=True)
+def float64():
+    with enable_x64(True):
+        yield
+
+
+def function_of(name, client_map, request, **options):
+    if client_map == "a GPU's default":
+        request.getfixturevalue("pretended_gpu")
+    model, examples = MODELS[name]()
+    return functools.partial(job.after_training, model, job.first_of(model), examples, MAPS[client_map](), **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client_map", MAPS)
+@pytest.mark.parametrize("name", MODELS)
+def test_the_gradient_through_training_is_the_finite_difference(name, client_map, request):
+    check_reverse(function_of(name, client_map, request), np.zeros(3))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MODELS)
+def test_forward_mode_is_the_finite_difference(name, request):
+    check_forward(function_of(name, "on_cores", request), np.zeros(3))
+
+
+def plain_loop(first, changes):
+    """FedAvg in flax alone, and the three losses of `job.all_three`."""
+    of_rate, of_model, of_weights = changes
+    first = moved(first, of_model / 10)
+    variables, weights = first | {"batch_stats": first["batch_stats"].value}, job.weights_of(of_weights)
+
+    def loss(params, stats, batch, train=True):
+        logits, new = Normalised().apply({"params": params, "batch_stats": stats}, batch["x"], train, mutable=True)
+        return optax.softmax_cross_entropy_with_integer_labels(logits, batch["y"]).mean(), new["batch_stats"]
+
+    def step(now, batch):
+        gradient, stats = jax.grad(loss, has_aux=True)(now["params"], now["batch_stats"], batch)
+        return {"params": optax.tree.add_scale(now["params"], -job.RATE - of_rate, gradient), "batch_stats": stats}, ()
+
+    batches = jax.tree.map(lambda x: x.reshape(-1, job.BATCH, *x.shape[1:]), ROWS)
+    ends = np.cumsum([0, *job.SIZES]) // job.BATCH
+    for _ in range(2):
+        own = [jax.tree.map(lambda x, i=i: x[ends[i] : ends[i + 1]], batches) for i in range(len(job.SIZES))]
+        each = [jax.lax.scan(step, variables, one)[0] for one in own]
+        variables = jax.tree.map(lambda *xs: jnp.tensordot(weights / weights.sum(), jnp.stack(xs), 1), *each)
+    return sum(loss(variables["params"], variables["batch_stats"], ROWS, train)[0] for train in (True, False, False))
+
+
+@pytest.mark.parametrize("client_map", cases("on_cores", further=list(MAPS)[1:]))
+def test_the_gradient_with_batch_normalisation_is_that_of_a_plain_loop(client_map, request):
+    found = jax.jit(jax.grad(function_of("Linen, BatchNorm", client_map, request)))(np.zeros(3))
+    first = job.first_of(MODELS["Linen, BatchNorm"]()[0])
+    np.testing.assert_allclose(found, jax.jit(jax.grad(plain_loop, 1))(first, np.zeros(3)), rtol=1e-6)
+
+
+def test_a_gradient_for_an_optimizer_after_training_still_updates_the_statistics():
+    model, examples = MODELS["Linen, BatchNorm"]()
+    loss = functools.partial(job.in_training, model, examples=examples)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH)
+
+    @jax.jit
+    def trained_and_gradient(first):
+        trained = local.train(work, first, examples, job.KEY)
+        return trained, jax.grad(loss)(trained)
+
+    trained, gradient = trained_and_gradient(job.first_of(model))
+    expected = jax.jit(jax.grad(loss))(trained)["batch_stats"]
+    assert statistics.is_running(expected) and optax.tree.norm(expected) > 0.01
+    jax.tree.map(np.testing.assert_allclose, gradient["batch_stats"], expected)
