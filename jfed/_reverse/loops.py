@@ -68,10 +68,10 @@ class Loop:
             return results, linear.with_zeros(results, derivative.carry, [], SymbolicZero)
         stored = self._with_sources(self._read_by(self._pull(derivative)))
         steps = self._steps(of_test, constants, carry)
-        step = _for_all_runs(functools.partial(self._step, programs.run, of_test, constants), steps)
-        longest = _axis.longest_of(steps)
-        empty = tape.empty(chosen(carry, stored), longest)
-        written, results = tape.recorded(step, lambda carry: chosen(carry, stored), empty, carry, longest)
+        if any(_both(stored, derivative.carry)):
+            written, results = self._recorded(stored, (True,) * len(carry), operands, steps)
+        else:  # the tape costs next to nothing, and the compiler drops the loop itself if no result is read
+            written, results = self._recorded(stored, stored, operands, steps)[0], self._forward(*operands)
 
         residuals, structure = jax.tree.flatten((operands, steps, written))
         varies = [*(False for _ in of_test), *constants_vary, *carry_varies]
@@ -90,6 +90,15 @@ class Loop:
         rule = linear.Linear(forward, backward, len(residuals), types, frozenset(self._loop.body.effects))
         changes = linear.applied(rule, residuals, chosen(tangents, varies))
         return results, linear.with_zeros(results, derivative.carry, changes, SymbolicZero)
+
+    def _recorded(self, stored: _Flags, computed: _Flags, operands: list, steps: jax.Array) -> tuple[tape.Tape, list]:
+        """Runs the loop for the `computed` parts of the carry, and returns them with a tape of the `stored` ones."""
+        of_test, constants, first = self._loop.parts(operands)
+        step = _for_all_runs(functools.partial(self._step_of, computed, of_test, constants, first), steps)
+        longest, on_tape = _axis.longest_of(steps), functools.partial(chosen, flags=chosen(stored, computed))
+        return tape.recorded(
+            step, on_tape, tape.empty(chosen(first, stored), longest), chosen(first, computed), longest
+        )
 
     def _backward(
         self,

@@ -1,8 +1,8 @@
 """Visits the carries of a loop in reverse order, with room for a fixed number of them.
 
 Source: binomial checkpointing, Griewank and Walther 2000 (doi:10.1145/347837.347846). With s slots, and no step
-computed more than r times, a loop of up to (s + r choose s) steps can be reversed: 32 slots serve 33 steps at once,
-561 with each step twice, and 6,545 with each three times.
+computed more than r times, a loop of up to (s + r choose s) steps can be reversed: 16 slots serve 17 steps at once,
+153 with each step twice, and 969 with each three times.
 """
 
 import math
@@ -17,7 +17,7 @@ from jax import lax
 from jfed import _axis, _machine
 from jfed._reverse import reads
 
-FEWEST_SLOTS, MOST_SLOTS = 3, 32
+FEWEST_SLOTS, MOST_SLOTS = 3, 16
 _SHARE = 1 / 32  # of the memory, for the slots of one loop
 _MOST_REPEATS = 64  # a longer loop is still reversed, but not in the fewest steps
 
@@ -37,7 +37,9 @@ def empty(carry: list, steps: jax.Array) -> Tape:
     """A tape for such carries, whose slots depend on the memory and not on the number of `steps`."""
     memory = _machine.device_memory() if _machine.on_accelerator() else _machine.host_memory()
     slots = int(np.clip(_SHARE * memory / max(reads.nbytes(carry), 1), FEWEST_SLOTS, MOST_SLOTS))
-    carries = [_axis.typed_like(jnp.zeros((slots, *x.shape), x.dtype), (x, steps)) for x in carry]
+    # XLA would make zeros before an outer loop, and copy them in each of its steps.
+    fillings = [jnp.full(x.shape, steps, x.dtype) if reads.is_float(x) else x for x in carry]
+    carries = [_axis.typed_like(lax.broadcast(y, (slots,)), (x, steps)) for x, y in zip(carry, fillings, strict=True)]
     return Tape(carries, *_axis.typed_like((jnp.zeros(slots, jnp.int32), jnp.int32(0)), steps))
 
 

@@ -36,15 +36,15 @@ def gradient(function):
     return lambda *args: jnp.append(*jax.grad(function, (0, 1))(*args))
 
 
-@pytest.mark.parametrize("slots", [3, 32])
+@pytest.mark.parametrize("slots", [3, 16])
 def test_a_loop_of_any_length_has_the_gradient_of_its_steps(slots, monkeypatch):
     monkeypatch.setattr(tape, "MOST_SLOTS", slots)
     compiled = jax.jit(gradient(looped))
-    for steps in (0, 1, 3, 4, 5, 33, 34, 150):
+    for steps in (0, 1, 3, 4, 5, 17, 18, 160):
         close(compiled(RATE, X, steps), gradient(written_out)(RATE, X, steps))
 
 
-@pytest.mark.parametrize(("slots", "steps"), [(3, 4), (3, 10), (3, 11), (3, 200), (32, 33), (32, 561)])
+@pytest.mark.parametrize(("slots", "steps"), [(3, 4), (3, 10), (3, 11), (3, 200), (16, 17), (16, 153)])
 def test_a_tape_repeats_no_more_steps_than_binomial_checkpointing(slots, steps, monkeypatch):
     """Griewank and Walther, Proposition 1; the first pass also runs from its last stored carry to the end."""
     monkeypatch.setattr(tape, "MOST_SLOTS", slots)
