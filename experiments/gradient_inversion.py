@@ -5,7 +5,8 @@ Clipping, and sending only the largest tenth of the numbers, do not stop it. Noi
 accuracy. In the sum of ten clients, shapes remain.
 
 Source: the attack is that of Geiping et al. 2020 (arXiv:2003.14053). Data: Fashion-MNIST, the images that come with
-jfed. Model: two convolutions with tanh, at its initial values, where attacks work best. The attacker knows the labels.
+jfed. Model: two convolutions with tanh, at its initial values, where attacks work best. The attacker knows the labels,
+and differentiates the client's own `local.train`.
 
 Accuracy is that of FedAvg with the defence as its uplink, with 100 clients, 20 a round.
 
@@ -103,16 +104,12 @@ def recovered(defence: Defence, config: Config, model: models.Model, train: dict
     count, size = config.victims, defence.together
     images = jnp.asarray(train["x"][: count * size]).reshape(count, size, 28, 28, 1)
     labels = jnp.asarray(train["y"][: count * size]).reshape(count, size)
-    params, loss = model.init(jax.random.key(0)), models.cross_entropy(model)
+    params, optimizer = model.init(jax.random.key(0)), optax.sgd(config.learning_rate)
+    work = local.sgd(models.cross_entropy(model), optimizer, batch_size=size, epochs=defence.local_steps)
 
     def update(images: jax.Array, labels: jax.Array) -> core.Tree:
-        def mean_loss(params: core.Tree) -> jax.Array:
-            return jnp.mean(loss(params, {"x": images, "y": labels}, None))
-
-        now = params
-        for _ in range(defence.local_steps):
-            now = jax.tree.map(lambda p, g: p - config.learning_rate * g, now, jax.grad(mean_loss)(now))
-        return jax.tree.map(lambda p, q: (p - q) / config.learning_rate, params, now)
+        trained = local.train(work, params, {"x": images, "y": labels}, jax.random.key(0))
+        return optax.tree.scale(1 / config.learning_rate, optax.tree.sub(params, trained))
 
     def attack(images: jax.Array, labels: jax.Array, key: jax.Array) -> tuple[jax.Array, jax.Array]:
         sent = update(images, labels)

@@ -51,7 +51,7 @@ _EXPERIMENTS = {
     "hybrid_alexnet train_lm sync_vs_async diloco slow_links",
     "Pretrained models": "fine_tune_lm fine_tune_classifier lora frozen_features",
     "Vertical and split learning": "vertical_adult few_in_common fewer_exchanges label_leakage split_costs",
-    "Few labels, and incentives": "semi_supervised without_labels buying_labels contributions",
+    "Few labels, and incentives": "semi_supervised without_labels buying_labels contributions client_values",
 }
 
 

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import tree
+from jfed import _validate, tree
 from jfed._distributed import _closures, _explicit
 from jfed._offload.files import File, Folder
 from jfed.core import Tree
@@ -178,6 +178,7 @@ def offloaded(arrays: Sequence[Any], count: int, folder: Folder | None) -> Store
     Returns:
       The store.
     """
+    check_not_traced(arrays)
     columns = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in arrays]
     store = Store(columns, np.concatenate([as_bytes(x[:1])[0] for x in arrays]), folder, count, {})
     if all(len(x) == 1 for x in arrays):
@@ -190,6 +191,15 @@ def offloaded(arrays: Sequence[Any], count: int, folder: Folder | None) -> Store
     for ids in store.chunks():
         store = store.written(ids, [x[ids % len(x)] for x in arrays], donate=True)
     return store
+
+
+def check_not_traced(rows: Tree) -> None:
+    """Refuses rows of a transformed function, which cannot leave the device."""
+    if not _validate.is_concrete(rows):
+        raise ValueError(
+            "client_state: states on the host or on disk cannot pass through jax.jit, vmap or grad; take "
+            "client_state='device' or 'sharded'."
+        )
 
 
 def stores(state: Tree) -> list[Store]:

@@ -22,7 +22,7 @@ from jfed import tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._jax import bodies, programs
-from jfed._offload.store import Offloaded, stores
+from jfed._offload.store import Offloaded, check_not_traced, stores
 from jfed.core import Tree
 
 _FIX = "take client_state='device' or 'sharded'"
@@ -61,9 +61,12 @@ def call(function: Callable, static: tuple, state: Tree, *args: Tree, donate: bo
       The results of the function, in which the client states are offloaded again.
     """
     held, given = stores(state), (_with_absent(state), *args)
-    windows = [np.asarray(ids) for ids in _windows(function, static, given)]
+    found = _windows(function, static, given)
+    check_not_traced(found)
+    windows = list(map(np.asarray, found))
     rows = [store.on_devices(ids) for store, ids in zip(held, windows, strict=True)]
     result, rows, written, has_missed = _on_windows(function, static, rows, windows, given)
+    check_not_traced(rows)
     if has_missed:
         raise ValueError(f"client_state: the method uses the states of clients outside its cohort; {_FIX}.")
     for number, ids in written.items():

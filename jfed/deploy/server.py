@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, messages, tree
+from jfed import _marks, _reverse, _validate, messages, tree
 from jfed._cpu import _cores
 from jfed._training import _secrets
 from jfed.algorithms._builder._down import delivered
@@ -18,6 +18,10 @@ from jfed.deploy import _works
 from jfed.deploy._request import bounded, misfit, most_bytes
 from jfed.deploy._secure_sum import Ask, SecureSum
 from jfed.deploy.node import PER_ROUND, Asked, Make, Node, Request, asked, flat, own, restored, tell, travelling
+
+_NO_DERIVATIVE = (
+    "deploy.over: nodes send no derivatives; to differentiate the rounds, simulate them without client_map."
+)
 
 
 class Nodes(Protocol):
@@ -110,7 +114,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
             requests_so_far.counted.update(dict.fromkeys(counted, number))
             return results
 
-        inputs = _of_one_run([shared.round, clients.ids, present, *common, *rows])
+        inputs = [shared.round, clients.ids, present, *common, *rows]
+        inputs = _of_one_run(_reverse.without_derivative(_NO_DERIVATIVE, inputs))
         results = _cores.on_host(exchange, replies.shapes, *inputs)
         if simulated_noise or not getattr(_works.summation_of(clients), "apart", 0):
             return replies.mapped(at_server, clients, results)

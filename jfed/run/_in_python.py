@@ -7,7 +7,7 @@ import numpy as np
 
 from jfed import _marks, mesh
 from jfed._cpu import _cores
-from jfed._training import _exchanges, _keys
+from jfed._training import _declaration, _exchanges, _keys
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree
 
 
@@ -16,6 +16,7 @@ def sampled_round(
 ) -> tuple[Tree, dict]:
     """Draws the cohort of round t of a run, and trains it; the round may also reach all other clients."""
     cohort, everyone, round_key = _drawn(sampler, population, key, np.int32(t))
+    _exchanges.check_not_traced(_declaration.of(algorithm).name, (cohort, round_key))
     if cohort.examples is None:
         cohort, everyone = (
             cohort._replace(examples=population.examples),

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import io_callback
 
 from jfed import _offload, _sizes, _validate, mesh, tree
 from jfed._cpu import _cores
@@ -59,8 +58,8 @@ def scan_rounds(
     It compiles once for each algorithm, sampler, report, `rounds`, `every` and shape of the population. Make these
     objects outside your loop; if a variable that they read has changed, such as the weight of a loss, make them anew.
     On an accelerator, a population whose sizes are much more or less unequal compiles anew.
-    Metrics may be made anywhere. Without a report it can be vmapped over keys, states and the hyperparameters of an
-    algorithm.
+    Metrics may be made anywhere. It can be vmapped over keys, states and the hyperparameters of an algorithm, and
+    differentiated by any of their floats; a gradient keeps about one state for each round.
 
     Args:
       algorithm: the method.
@@ -131,7 +130,8 @@ def _scan_rounds(
         evaluation = {} if metrics is None else _evaluated(algorithm, metrics, state, examples)
         if report is not None:
             row = _reported(log, evaluation)
-            io_callback(lambda t, row: report(int(t), _numbers(row)), None, first + every, row, ordered=True)
+            # `jax.grad` refuses an `io_callback`, or drops it.
+            jax.debug.callback(lambda t, row: report(int(t), _numbers(row)), first + every, row, ordered=True)
         return state, (log, evaluation)
 
     state, (log, evaluation) = jax.lax.scan(stretch, state, start + jnp.arange(0, rounds, every))

@@ -253,6 +253,7 @@ class Clients:
             ]
             cohort = self._cohort_of([one.slot for one in some], count)._replace(state=_arrays.stacked(states, count))
             results = program.run(shared, common, jax.device_put(cohort))
+            _exchanges.check_not_traced(self._method.where, results)  # as by a rate that the work closes over
             messages = _on_device.Stack(results.message)
             results = jax.tree.map(_arrays.on_host, results._replace(message=None))
             # Copies leave the memory of the other slots free.
