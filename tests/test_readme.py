@@ -44,11 +44,11 @@ def numbers_in(text):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.parametrize("blocks", [slice(2), slice(2, 3)], ids=["rounds", "ring"])
 @manual.on_every_machine
-def test_the_code_of_the_readme_prints_what_it_shows(machine, number, tmp_path):
-    shown = re.findall(r"```python\n.*?```\n\n```\n(.*?)```", README, re.DOTALL)[number]
-    found = printed(HOUSE / "README.md", tmp_path, slice(number, number + 1), machine)
+def test_the_code_of_the_readme_prints_what_it_shows(machine, blocks, tmp_path):
+    shown = "".join(re.findall(r"```python\n.*?```\n\n```\n(.*?)```", README, re.DOTALL)[blocks])
+    found = printed(HOUSE / "README.md", tmp_path, blocks, machine)
     assert re.sub(r"[\d.]+", "", found) == re.sub(r"[\d.]+", "", shown)
     assert numbers_in(found) == pytest.approx(numbers_in(shown), abs=0.02)
 
@@ -72,6 +72,14 @@ def test_one_round_learns_with_each_of_its_methods(machine, tmp_path):
     assert float(re.search(r"accuracy\D*([\d.]+)", first)[1]) > 0.6
     assert numbers_in(second)[1] < 199_210 * 4 / 10 and [numbers_in(one)[0] for one in moments] == [5, 10]
     assert numbers_in(moments[-1])[1] > 0.6
+
+
+@pytest.mark.slow
+@manual.on_every_machine
+def test_the_gradient_of_the_manual_finds_the_clients_with_wrong_labels(machine, tmp_path):
+    _, *grid, found = printed(HOUSE / "docs" / "transforms.md", tmp_path, slice(None), machine).splitlines()
+    accuracies = numbers_in(" ".join(grid))
+    assert len(set(accuracies)) == 6 and max(accuracies) > 0.65 and numbers_in(found)[0] >= 19
 
 
 @pytest.mark.slow
@@ -273,7 +281,7 @@ def test_no_other_page_has_code_that_is_not_run():
     assert with_code == {
         *("README.md", "one_round.md", "compare.md", "your_model.md", "many_devices.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
-        "accelerators.md",
+        *("accelerators.md", "transforms.md"),
         "own_step.md",  # which runs in parallel/test_own_step.py
         "language_models.md",  # which runs in experiment/test_own_strategies.py
         *("evaluation.md", "settings.md", "optimisation.md", "graphs.md", "files.md"),

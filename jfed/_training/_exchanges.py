@@ -101,5 +101,6 @@ def check_not_traced(where: str, arguments: Tree) -> None:
     if not _validate.is_concrete(arguments):
         raise ValueError(
             f"{where}: its round is Python, and jax.jit, vmap, grad, run.sweep or a function around it needs one "
-            "compiled program. Run it by run.compare, run.iterate or run.scan_rounds, or write it with algorithms.build."
+            "compiled program. Run it by run.compare, run.iterate or run.scan_rounds, or write it with "
+            "algorithms.build."
         )

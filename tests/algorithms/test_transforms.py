@@ -51,8 +51,20 @@ def float64(monkeypatch):
         yield
 
 
-@pytest.mark.parametrize("check", cases(check_reverse, further=[check_forward]))
-@pytest.mark.parametrize("name", cases("fedadam", "mime", further=sorted(METHODS.keys() - {"fedadam", "mime"})))
-def test_the_derivatives_of_a_method_are_its_finite_differences(name, check):
+WAYS = {  # with an empty slot, and with clients that wait for others
+    "reverse, default map": (check_reverse, lambda: None),
+    "reverse, one by one": (check_reverse, lambda: clients.lanes(1)),
+    "reverse, on a GPU": (check_reverse, lambda: None),
+    "forward, in waves": (check_forward, lambda: clients.waves(5)),
+}
+QUICK = [("fedadam", "reverse, default map"), ("mime", "reverse, one by one"), ("scaffold", "forward, in waves")]
+EXACT = [(name, way) for way in WAYS for name in METHODS if name not in ROUNDING]
+
+
+@pytest.mark.parametrize(("name", "way"), cases(*QUICK, further=[case for case in EXACT if case not in QUICK]))
+def test_the_derivatives_of_a_method_are_its_finite_differences(name, way, request):
+    if way == "reverse, on a GPU":
+        request.getfixturevalue("pretended_gpu")
+    check, client_map = WAYS[way]
     off_kinks = np.array([0.03, 0.0, 0.0, *(0.0 for _ in floats_of(name))])  # the problem has a bias of 0
-    check(functools.partial(two_rounds, name, clients.lanes(1)), off_kinks)
+    check(functools.partial(two_rounds, name, client_map()), off_kinks)

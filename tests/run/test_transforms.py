@@ -29,6 +29,7 @@ from jfed import (
 
 KEY, N = jax.random.key(0), problem.CLIENTS
 AT = np.array([0.0, 0.03, 0.0])
+FIVE = functools.partial(sampling.uniform, 5)
 FLEET = functools.partial(systems.phones, KEY, N)
 SECONDS = {"left": 1.0, "right": 1.0}
 ATTACKERS = poisoning.attackers([1, 3])
@@ -50,7 +51,7 @@ def inputs(changes, optimizer=optax.sgd):
     return work, moved(problem.PARAMS, of_model), population
 
 
-def rounds_of(make, sampler=functools.partial(sampling.uniform, 5), optimizer=optax.sgd, **options):
+def rounds_of(make, sampler=FIVE, optimizer=optax.sgd, **options):
     def function(changes):
         work, first, population = inputs(changes, optimizer)
         method = make(work)
