@@ -133,12 +133,11 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
             bits = _plus_zero(bits, leaf)
         return computed_once(jax.lax.bitcast_convert_type(bits, x.dtype))  # else each reader repeats all of this
 
-    def waited(x: jax.Array, leaves: list[jax.Array]) -> jax.Array:
-        return on_cpu(jax.lax.stop_gradient(x), leaves, cpu=waiting, default=lambda x, leaves: x)
-
+    x = programs.with_derivative_of_identity(jax.lax.stop_gradient, x)  # an operation that folders and nodes expect
     leaves = [leaf for leaf in jax.tree.leaves(tree) if jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.size]
     leaves = [leaf for leaf in leaves if placed_alike(x, leaf)]
-    return programs.with_derivative_of_identity(waited, x, leaves)
+    waited = functools.partial(programs.with_derivative_of_identity, waiting)
+    return on_cpu(x, leaves, cpu=waited, default=lambda x, leaves: x)
 
 
 @functools.partial(jax.jit, inline=compatibility.INLINE)  # so that each shape is traced once

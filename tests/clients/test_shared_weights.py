@@ -209,3 +209,27 @@ def test_a_thousand_clients_of_the_2nn_have_no_kernel_each(is_on_a_mesh):
 def test_many_steps_and_few_clients_do_not_pay(plans, cohort, steps, layers):
     traced_2nn(cohort, steps)
     assert len(getattr(plans[-1], "layers", ())) == layers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("width", [9, 4])
+def test_a_gradient_through_the_round_is_that_with_a_model_each(at_any_cost, plans, monkeypatch, width):
+    """By the rate, the examples and their weights, with running statistics and an uplink that rounds."""
+    stages = [planning.Stage(steps=1, left=3), planning.Stage(steps=3, left=2)]
+    monkeypatch.setattr(planning, "_stages", lambda *given: (width, stages))
+    model = models.from_linen(Mixed(), X[:2])
+    first, cohort = model.init(KEY), round_of(None).args[1]
+
+    def weighted(params, batch, key, real):
+        return batch["weight"] * models.cross_entropy(model)(params, batch, key, real), batch["weight"]
+
+    def after(client_map, rate, x, weight):
+        work = local.sgd(weighted, optax.sgd(rate, 0.5), batch_size=4)
+        method = algorithms.fedavg(work, client_map=client_map, uplink=compress.low_precision("bfloat16"))
+        state, _ = method.round(method.init(first), cohort._replace(examples={"x": x, "y": Y, "weight": weight}), KEY)
+        return sum(jnp.sum(jnp.sin(leaf)) for leaf in jax.tree.leaves(state.params))
+
+    gradient = jax.jit(jax.grad(after, (1, 2, 3)), static_argnums=0)
+    found, expected = (gradient(one, 0.2, X, np.ones(len(Y))) for one in (clients.waves(9), clients.lanes(1)))
+    assert plans[0] is not None and all(np.abs(x).max() > 1e-3 for x in expected)
+    problem.close(found, expected, 1e-4)
