@@ -31,6 +31,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
         "own_maps own_examples",
     ],
     "compress/test_chains.py": ["compress/chains after_a_compressor draw_independently"],
+    "helpers/derivatives.py": ["algorithms/transforms", "programs/reverse any_length runs_of_a_vmap a_root"],
     "reduces.py": ["collectives/common"],
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],

@@ -165,6 +165,17 @@ def test_a_bounded_vectorised_map_can_be_differentiated():
     close(gradient, 1 + 2 * 1.5**2 + 3 * 1.5**3)
 
 
+def test_a_client_with_more_steps_than_max_steps_takes_them_all():
+    work = ClientWork(
+        steps=lambda size: size,
+        start=lambda shared, client: shared,
+        step=lambda shared, client, carry, t: carry + t,
+        finish=lambda shared, client, carry: (carry, ()),
+    )
+    compiled = jax.jit(lambda clients: vectorised(max_steps=3)(work, 0, clients)[0])
+    assert compiled(make_cohort([10, 2, 7], [1, 1, 1])).tolist() == [45, 1, 21]
+
+
 @pytest.mark.parametrize(
     ("make", "message"),
     [

@@ -119,6 +119,12 @@ COMPOSED = {
     "transposed vmap of a tangent": lambda f: jax.linear_transpose(
         jax.vmap(jax.linearize(lambda x: f(RATE, x, 7), X)[1]), jnp.eye(3)
     )(X)[0],
+    "grad of a tangent in a vmap": lambda f: jax.grad(
+        lambda d: jax.vmap(lambda rate: jax.jvp(lambda x: f(rate, x, 7), (X,), (d,))[1])(RATES).sum()
+    )(X),
+    "transposed vmap over the points": lambda f: jax.linear_transpose(
+        lambda d: jax.vmap(lambda rate: jax.linearize(lambda x: f(rate, x, 7), X)[1](d))(RATES), X
+    )(X)[0],
 }
 
 
