@@ -1,7 +1,6 @@
 """The kit's own products ask for the highest precision; by default a TPU rounds to bfloat16, and an A100 to TF32."""
 
 import functools
-import importlib.util
 from pathlib import Path
 
 import jax
@@ -12,6 +11,7 @@ import problem
 import pytest
 from helpers import diloco_methods
 from helpers.cases import cases
+from helpers.transforms import common_tests
 
 import jfed
 from jfed import aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
@@ -52,13 +52,6 @@ def place_of(eqn):
     frames = eqn.source_info.traceback.frames if eqn.source_info.traceback else ()
     own = (frame for frame in frames if frame.file_name.startswith((str(KIT), str(TESTS))))
     return next(((Path(frame.file_name), frame.line_num) for frame in own), None)
-
-
-def common_tests(folder):
-    spec = importlib.util.spec_from_file_location(f"common_{folder}", TESTS / folder / "test_common.py")
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def a_round(method, cohort, params=problem.PARAMS):

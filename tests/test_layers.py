@@ -27,6 +27,7 @@ GROUND |= {
     "_origins",
     "_sizes",
     "_stopwatch",
+    "_tangents",
     "_torch",
     "_validate",
     "_xla_cpu",

@@ -20,6 +20,9 @@ from jax.extend.core import primitives as primitives_of_jax
 
 from jfed._jax import compatibility, operations
 
+ONLY_A_RULE = "jfed_derivative"
+"""The name of the function of such a `CustomJvp`."""
+
 _PROGRAMS, _SEQUENCES = (ClosedJaxpr, Jaxpr), (tuple, list)
 
 
@@ -119,6 +122,11 @@ class CustomJvp(CustomDerivative):
     """One with a rule for forward mode."""
 
     construct = "jax.custom_jvp"
+
+    @property
+    def is_only_a_rule(self) -> bool:
+        """Whether it is an operation of `jfed._tangents`, which returns its operands."""
+        return self.body.jaxpr.debug_info.func_name == ONLY_A_RULE
 
 
 class CustomVjp(CustomDerivative):

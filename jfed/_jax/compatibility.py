@@ -15,7 +15,7 @@ import jax
 import jax.extend.core
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
-from jax.interpreters import batching, mlir
+from jax.interpreters import batching, mlir, partial_eval
 
 # Private modules and attributes, in all versions.
 
@@ -138,6 +138,11 @@ def arguments_of_bind(eqn: JaxprEqn) -> tuple[Any, dict[str, Any]]:
 def lowered_call(context: Any, operands: Sequence[Any], program: ClosedJaxpr, name: str) -> Any:
     """Within a rule for lowering, the call of a program as a function of this name."""
     return mlir.core_call_lowering(context, *operands, name=name, call_jaxpr=program)
+
+
+def prune_by(primitive: Any, rule: Callable[[list[bool], JaxprEqn], tuple]) -> None:
+    """Sets `(used results, operation) -> (used operands, operation or None)`; 0.12 passes one more argument."""
+    partial_eval.dce_rules[primitive] = lambda used, *others: rule(used, others[-1])
 
 
 def constants_and_carry(parameters: Mapping[str, Any], operands: int) -> tuple[int, int]:
@@ -275,6 +280,13 @@ def wrap_attention(wrapper: Callable) -> None:
     names, name = vars(sys.modules[jax.nn.dot_product_attention.__module__]), "_dot_product_attention_xla"
     if name in names:
         names[name] = functools.partial(wrapper, names[name])
+
+
+def allow_callbacks_in_checkpoints() -> None:
+    """Lets `jax.checkpoint` differentiate around an `io_callback`, which then runs once and whose results are kept."""
+    from jax._src import callback, effects
+
+    effects.remat_allowed_effects.add_type(callback.IOEffect)
 
 
 def unpickle_one_layout() -> None:

@@ -13,6 +13,7 @@ from jfed import _validate, compress, tree
 from jfed._training import _declaration, _exchanges, _keys, _needs
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import FederatedState
+from jfed.compress._scheduled import has_empty_slots
 from jfed.compress.drawn import sender_for
 from jfed.compress.feedback import EF21State
 from jfed.compress.words import link_of
@@ -109,6 +110,9 @@ def compressed_downlink(
         t, model_bytes = state.model.round, tree.number_of_bytes(model_bytes)
         held = jnp.where(cohort.ids < num_clients, tree.take(state.held, cohort.ids), -1)
         missed = tree.bytes_of_changes(t + 1 - held, change, model_bytes)
+        if declaration.changing is None and (latest := _nbytes_of_kept(follow, state)) is not None:
+            earlier = tree.bytes_of_changes(t - held, change, model_bytes)
+            missed = jnp.minimum(missed, earlier + latest.astype(earlier.dtype))
         return jnp.where(cohort.size > 0, jnp.where(held >= 0, missed, model_bytes), 0)
 
     personal = algorithm.personal
@@ -140,6 +144,15 @@ def _nbytes(
     message = jax.eval_shape(lambda w: _changes(follow, w, follow.init(w), jnp.int32(0), jax.random.key(0))[0], w)
     as_whole = w if whole is None else jax.eval_shape(lambda w: whole.update(w, whole.init(w), w)[0], w)
     return compress.nbytes(message), compress.nbytes(as_whole)
+
+
+def _nbytes_of_kept(follow: optax.GradientTransformationExtraArgs, state: DownlinkState) -> jax.Array | None:
+    """The bytes of this round's change if its sparsity varies; earlier changes count with their bound."""
+
+    def message() -> Tree:
+        return _changes(follow, state.model.params, state.sender, state.model.round, jax.random.key(0))[0]
+
+    return compress.sent_nbytes(message()) if has_empty_slots(jax.eval_shape(message)) else None
 
 
 def _by_exchange(

@@ -5,7 +5,7 @@ Each is called as `ring_all_reduce(x, axis_name)`, and `x` and the result are as
 devices of one or more processes, and under `vmap(axis_name=)` on one device. Leaves of one dtype are copied into one
 vector and summed in that dtype: in bfloat16 the sum of more than 256 ones may be 256.
 
-All except the compressed ones are differentiable: the gradient of a sum over devices is a sum over devices. Under
+All are differentiable, also through rounding: the gradient of a sum over devices is a sum over devices. Under
 `shard_map` with `check_vma=True` results have a varying type; for `out_specs=P()`, wrap the all-reduce in `replicated`.
 There JAX sums gradients with respect to replicated values itself, so differentiate with respect to
 `lax.pcast(w, axis_name, to="varying")`.

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jfed import _tangents
 from jfed import tree as trees
 from jfed._axis import cut, joined, permute, uncut
 from jfed.collectives import ring
@@ -43,7 +44,7 @@ def as_linear(parts: list[Any], axis_name: Axis) -> list[Any]:
 
 
 def ring_of_bits(tree: Tree, axis_name: Axis) -> Tree:
-    """`ring_all_reduce` that sends small floats as integers, which no backend widens. It has no derivative."""
+    """`ring_all_reduce` that sends small floats as integers, which no backend widens."""
 
     def send(x: jax.Array, axis_name: Axis, pairs: Any, hop: Any) -> jax.Array:
         return moved(lambda bits: permute(bits, axis_name, pairs), x, axis_name)  # type: ignore[arg-type]
@@ -70,7 +71,7 @@ def _shared_scales(arrays: dict[int, jax.Array], axis_name: Axis) -> dict[int, j
         _, exponents = jnp.frexp(lax.pmax(largest, axis_name))
         return jnp.ldexp(jnp.float32(1), jnp.maximum(exponents - _EXPONENT, jnp.finfo(jnp.float32).minexp + 1))
 
-    return joined(scales, own)
+    return joined(scales, _tangents.constant(own))
 
 
 def _restored(payload: dict[str, jax.Array], rest: dict[str, jax.Array], dtype: str) -> jax.Array:

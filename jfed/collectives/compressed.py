@@ -17,7 +17,8 @@ Compressors that draw by key need a new key in each call; those that share rando
 A call keeps no state. If the compressor has any, such as a residual, `jfed.parallel.data_parallel` and DiLoCo
 compress each worker's tree once instead, and send the messages along the same links, by `jfed.collectives.all_reduced`.
 
-Compression has no useful derivative, so do not differentiate through these all-reduces.
+Derivatives pass straight through rounding, and a sparsifier passes those of the entries that it keeps. The derivatives
+of a message that is rounded travel as uncompressed floats.
 
 Notation: n devices, d numbers, b(d) bytes of a message of d numbers.
 """
@@ -31,7 +32,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _marks
+from jfed import _marks, _tangents
 from jfed import tree as trees
 from jfed._axis import as_varying, cut, has_types, joined, names_of, others_than, permute, uncut, varying_axes
 from jfed._training import _optimizer
@@ -40,8 +41,8 @@ from jfed.collectives._call import countable, on_any_axes
 from jfed.collectives.butterfly import doubling_all_gather, halving_doubling_all_reduce
 from jfed.collectives.direct import direct_all_gather, two_shot_all_reduce
 from jfed.collectives.ring import ring_all_gather, ring_all_reduce, ring_reduce_scatter
-from jfed.compress import _sharded, seeds
-from jfed.compress._wire import added, gather, hop_key, hop_round, moved, own_key, two_shots
+from jfed.compress import _rounding, _scheduled, _sharded, _wire, seeds
+from jfed.compress._wire import decoded_rows, hop_key, hop_round, moved, own_key, two_shots
 from jfed.compress.drawn import sender_for
 from jfed.compress.message import decode, is_encoded, nodes
 from jfed.compress.words import named
@@ -86,7 +87,7 @@ def gathered(compressor: optax.GradientTransformation | str) -> AllReduce:
     def all_reduce(tree, axis_name, *, key=None, round=None):
         tree = countable(tree)
         message = encode(tree, own_key(key, axis_name), round, axis_name=axis_name)
-        return optax.tree.cast_like(added(gather(message, axis_name), axis_name), tree)
+        return optax.tree.cast_like(_wire.summed(message, axis_name), tree)
 
     return _marks.add(on_any_axes(all_reduce), compresses=(compressor, None))
 
@@ -145,10 +146,16 @@ def in_halves(
             return encode(total, hop_key(key, hop), hop_round(round, hop))
 
         def send(total, axis_name, pairs, hop):
-            return decode(moved(lambda y: permute(y, axis_name, pairs), message_of(total, hop), axis_name))
+            def deliver(message):
+                return decode(moved(lambda y: permute(y, axis_name, pairs), message, axis_name))
+
+            return _rounding.delivered(deliver, decode, message_of(total, hop))
+
+        def from_all(message):
+            return moved(lambda y: all_gather(y, axis_name), message, axis_name)
 
         message = message_of(reduce_scatter(cut(x, n), axis_name, send=send), n)  # hops are numbered up to n - 1
-        return uncut(jax.vmap(decode)(moved(lambda y: all_gather(y, axis_name), message, axis_name)), x.size)
+        return uncut(decoded_rows(from_all, message), x.size)
 
     return _marks.add(_over_vector(sum_vector), compresses=(compressor, _EXACT.get(all_gather, lax.psum)))
 
@@ -184,7 +191,8 @@ def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
         def message_of(total: Tree, number: int) -> Tree:
             return encode(total, hop_key(own, number), hop_round(round, number))
 
-        return optax.tree.cast_like(_buckets.summed(trees.wide(leaves), axis_name, buckets, encode=message_of), leaves)
+        sums = _buckets.summed(_tangents.constant(trees.wide(leaves)), axis_name, buckets, encode=message_of)
+        return _tangents.derived_from(optax.tree.cast_like(sums, leaves), lambda x: lax.psum(x, axis_name), leaves)
 
     return _marks.add(all_reduce, in_buckets=in_buckets)
 
@@ -237,7 +245,7 @@ def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:
 
     def update_fn(message, state, params=None, *, present=None, **extra_args):
         n = lax.axis_size(axis_name) if present is None else jnp.maximum(jnp.sum(present), 1)
-        mean = jax.tree.map(lambda s: s / n, added(gather(message, axis_name), axis_name, present))
+        mean = jax.tree.map(lambda s: s / n, _wire.summed(message, axis_name, present))
         return optax.tree.cast_like(mean, jax.eval_shape(lambda: countable(decode(message)))), state
 
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
@@ -257,6 +265,8 @@ def _encoder(where: str, compressor: optax.GradientTransformation | str) -> Call
                 f"{where}(...): its compressor has state, which a call of an all-reduce cannot keep; chain "
                 "collectives.all_reduced(compressor, axis_name, all_reduce) before the optimizer."
             )
+        if where not in ("gathered", "summed"):  # the others draw a round for each hop
+            _scheduled.check_no_schedule(where, state, "Take gathered, or give the compressor as the uplink")
         sender = {"sender": lax.axis_index(**of_sender)} if of_sender and sender_for(state, 0) else {}
         return compressor.update(tree, state, key=key, round=round, **sender)[0]
 

@@ -21,13 +21,13 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _marks
+from jfed import _marks, _tangents
 from jfed._axis import permute, small
 from jfed._distributed._varying import as_invariant
 from jfed._training import _optimizer
 from jfed.collectives import _buckets, _casts, _own, butterfly, direct, invariant, ring
 from jfed.collectives._call import Axis, countable
-from jfed.compress import _sharded
+from jfed.compress import _rounding, _sharded
 from jfed.compress._wire import added, moved
 from jfed.compress.drawn import sender_for
 from jfed.compress.message import decode, is_encoded, nbytes, nodes
@@ -102,6 +102,7 @@ def all_reduced(
         compresses_factors = any(nodes(node.payload) for node in nodes(averaged) if is_of_the_mean(node))
         message, after = encode() if compresses_factors else encode(mean_over_senders=mean)
         parts, structure = jax.tree.flatten(message, is_leaf=is_encoded)
+        as_made = parts
         if _gathering_sends_more(all_reduce, lax.axis_size(axis_name)):
             parts = _casts.as_linear(parts, axis_name)
         means = {i: decode(x) for i, x in enumerate(parts) if is_encoded(x) and is_of_the_mean(x)}
@@ -111,10 +112,16 @@ def all_reduced(
             buckets = None
         payloads = _payloads(linear)
         means |= decode(_with_payloads(linear, mean(payloads, _of_leaves(buckets, payloads))))
-        if buckets is None or not others:
-            sums = _sum(others, axis_name, all_reduce, present)
-        else:
-            sums = _sum_in_buckets(others, axis_name, buckets, present)
+        casts = _rounding.opened({i: as_made[i] for i in linear if parts[i] is not as_made[i]})
+        unrounded = functools.partial(_mean_of_casts, axis_name)
+        means |= _tangents.derived_from({i: means[i] for i in casts}, unrounded, casts, is_here, count)
+
+        def deliver(message: dict[int, Tree], present: jax.Array | None) -> Tree:
+            if buckets is None or not message:
+                return _sum(message, axis_name, all_reduce, present)
+            return _sum_in_buckets(message, axis_name, buckets, present)
+
+        sums = _rounding.delivered(deliver, decode, others, present)
         means |= jax.tree.map(lambda x: x / count, sums)
         like = jax.eval_shape(lambda: countable(decode(message)))
         result = optax.tree.cast_like(jax.tree.unflatten(structure, [means[i] for i in range(len(parts))]), like)
@@ -140,6 +147,21 @@ def _with_payloads(message: Tree, payloads: Tree) -> Tree:
         return dataclasses.replace(x, payload=_with_payloads(x.payload, new)) if is_encoded(x) else new
 
     return jax.tree.map(one, message, payloads, is_leaf=is_encoded)
+
+
+def _mean_of_casts(axis_name: Axis, message: Tree, is_here: jax.Array | None, count: jax.Array | int) -> Tree:
+    """The mean of messages that are linear except for a cast, without its 16 bits, which would round a derivative."""
+
+    def uncast(node: Any) -> Any:
+        if not is_encoded(node) or not node.decoder.linear:
+            return decode(node)
+        return dataclasses.replace(node, payload=jax.tree.map(uncast, node.payload, is_leaf=is_encoded))
+
+    def mean(x: jax.Array) -> jax.Array:
+        return lax.psum(x if is_here is None else jnp.where(is_here, x, 0), axis_name) / count
+
+    linear = jax.tree.map(uncast, message, is_leaf=is_encoded)
+    return decode(_with_payloads(linear, jax.tree.map(mean, _payloads(linear))))
 
 
 def _of_leaves(buckets: _buckets.Buckets | None, parts: dict[int, Tree]) -> _buckets.Buckets | None:

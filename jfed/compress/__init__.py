@@ -11,7 +11,8 @@
     error_feedback  ef21  ef21_server  momentum_correction  post_compression_momentum  one_bit_adam
     over_tree                                     compresses the model as one vector
     seeded                                        keys for random compressors, in a loop that passes none
-    decode  decoded  undecoded  nbytes            a message's tree and its bytes
+    decode  decoded  undecoded                    a message's tree
+    nbytes  sent_nbytes                           its bytes, with and without empty slots
     named  constants                              a compressor from words; its bits, variance and contraction
     lossless                                      entropy coding of messages on the host, for files and sockets
 
@@ -20,6 +21,7 @@ Links are chained: `optax.chain(top_k(0.01), quantize(4))` quantizes the numbers
 
 from jfed.compress import lossless
 from jfed.compress._encoded import Bound
+from jfed.compress._scheduled import sent_nbytes
 from jfed.compress.bounds import Constants, constants
 from jfed.compress.count_sketch import FetchState, count_sketch, fetch_sgd
 from jfed.compress.drawn import perm_k, rand_k
@@ -107,6 +109,7 @@ __all__ = [
     "rotate",
     "scaled_sign",
     "seeded",
+    "sent_nbytes",
     "sign",
     "ternary",
     "terngrad",

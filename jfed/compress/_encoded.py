@@ -47,6 +47,9 @@ class Decoder(NamedTuple):
       contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
       linear: whether the sum of payloads is the payload of the sum.
       packed: arrays of `rest` with packed codes or positions, and their layout.
+      rounds: True gives the decoded array the derivative of the identity, and False that of `function`. By default a
+        node rounds if it has integers and no payload. One that also clips gives `(array, rest, *settings) -> array`,
+        what it would decode to without rounding.
     """
 
     name: str
@@ -55,6 +58,7 @@ class Decoder(NamedTuple):
     contraction: bool
     linear: bool
     packed: tuple[tuple[str, Any], ...] = ()
+    rounds: bool | Callable | None = None
 
 
 @dataclasses.dataclass(frozen=True)

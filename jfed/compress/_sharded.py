@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec
 from jfed import _marks, _validate
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
-from jfed.compress import _groups
+from jfed.compress import _groups, _rounding
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
 
@@ -75,7 +75,7 @@ def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transfor
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if not _may_be_sharded(updates) or (nodes(updates) and not after_others):
             return compressor.update(updates, state, params, **extra_args)
-        like, _ = jax.eval_shape(lambda: compressor.update(updates, state, params, **extra_args))
+        like = jax.eval_shape(lambda: _rounding.opened(compressor.update(updates, state, params, **extra_args)[0]))
         mesh = _explicit.mesh_of(updates)
 
         def specs(found: tuple[Tree, Tree]) -> Tree:
@@ -83,7 +83,7 @@ def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transfor
 
         given = jax.tree.map(_unpacked, updates, is_leaf=is_encoded)
         unpacked, state = _updated(plain, given, state, params, extra_args | {"keeps_axes": True}, specs)
-        message = jax.tree.map(_packed, unpacked, like, is_leaf=is_encoded)
+        message = _rounding.closed(jax.tree.map(_packed, _rounding.opened(unpacked), like, is_leaf=is_encoded))
         _remember(message, updates, unpacked)
         return message, state
 
@@ -93,13 +93,17 @@ def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transfor
 def decoded(restore: Callable[[Encoded], Tree], node: Encoded) -> Tree:
     """Calls `restore` on a node, or on its unpacked form; the result is split like what the node was made of."""
     origin = _origin_of(node)
-    return _explicit.called(restore, _unpacked(node), specs=None if origin is None else lambda _: origin.specs)
+    _, opened = _rounding.opened((node, _unpacked(node)))  # which reads the memories of both
+    return _explicit.called(restore, opened, specs=None if origin is None else lambda _: origin.specs)
 
 
 def _updated(update: Callable, updates: Tree, state: Tree, params: Tree, extra_args: dict, specs: Callable) -> tuple:
-    return _explicit.called(
-        lambda extra, *args: update(*args, **extra), extra_args, updates, state, params, specs=specs
-    )
+    def opened(extra: dict, updates: Tree, *others: Tree) -> tuple[Tree, Tree]:
+        message, state = update(_rounding.closed(updates), *others, **extra)
+        return _rounding.opened(message), state
+
+    message, state = _explicit.called(opened, extra_args, _rounding.opened(updates), state, params, specs=specs)
+    return _rounding.closed(message), state
 
 
 def _may_be_sharded(updates: Tree) -> bool:

@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _noise
+from jfed import _noise, _tangents
 from jfed._axis import as_bits, cut, differing, from_bits, joined, small, uncut
+from jfed.compress import _rounding
 from jfed.compress.message import decode
 from jfed.core import Tree
 
@@ -18,6 +19,16 @@ from jfed.core import Tree
 def gather(message: Tree, axis_name: str) -> Tree:
     """All-gathers messages: leaves [...] become [n, ...]."""
     return moved(lambda x: lax.all_gather(x, axis_name), message, axis_name)
+
+
+def summed(message: Tree, axis_name: str, present: jax.Array | None = None) -> Tree:
+    """The sum of the decoded messages of all devices, or of those `present` [n], by an all-gather."""
+    return _rounding.delivered(lambda x, rows: added(gather(x, axis_name), axis_name, rows), decode, message, present)
+
+
+def decoded_rows(all_gather: Callable[[Tree], Tree], message: Tree) -> Tree:
+    """The decoded messages of all devices, [n, ...]."""
+    return _rounding.delivered(lambda x: jax.vmap(decode)(all_gather(x)), decode, message)
 
 
 def two_shots(
@@ -37,16 +48,26 @@ def two_shots(
     """
     n = 1 if axis_name is None else lax.axis_size(axis_name)
     keys = None if key is None else jax.random.split(hop_key(key, 0), n)
-    encode_all = jax.vmap(lambda chunk, state, key: encode(chunk, state, key=key, round=hop_round(round, 0)))
-    messages, first = encode_all(cut(x, n), states[0], keys)
+
+    def first_shot(chunk: jax.Array, state: Tree, key: jax.Array | None) -> tuple[Tree, Tree]:
+        message, state = encode(chunk, state, key=key, round=hop_round(round, 0))
+        return _rounding.opened(message), state
+
+    def exchanged(messages: Tree) -> jax.Array:
+        came = moved(lambda x: lax.all_to_all(x, axis_name, 0, 0, tiled=True), messages, axis_name, stacked=True)
+        return added(came, axis_name)
+
+    messages, first = jax.vmap(first_shot)(cut(x, n), states[0], keys)
     if axis_name is None:
         total = decode(jax.tree.map(lambda x: x[0], messages))
     else:
-        came = moved(lambda x: lax.all_to_all(x, axis_name, 0, 0, tiled=True), messages, axis_name, stacked=True)
-        total = added(came, axis_name)
+        total = _rounding.delivered(exchanged, jax.vmap(decode), messages)
     message, second = encode(total / divisor, states[1], key=hop_key(key, 1), round=hop_round(round, 1))
-    chunks = jax.tree.map(lambda x: x[None], message) if axis_name is None else gather(message, axis_name)
-    return uncut(jax.vmap(decode)(chunks), x.size), first, second
+
+    def from_all(message: Tree) -> Tree:
+        return jax.tree.map(lambda x: x[None], message) if axis_name is None else gather(message, axis_name)
+
+    return uncut(decoded_rows(from_all, message), x.size), first, second
 
 
 def added(messages: Tree, axis_name: str, present: jax.Array | None = None) -> Tree:
@@ -87,7 +108,14 @@ def hop_round(round: jax.Array | int | None, number: jax.Array | int) -> jax.Arr
 def moved(collective: Callable, message: Tree, axis_name: str, *, stacked: bool = False) -> Tree:
     """Applies a collective to all arrays of a message, concatenated by dtype; they are [n, ...] if `stacked`.
 
-    Floats of fewer than 32 bits are sent as their bits, since some backends widen them.
+    Floats of fewer than 32 bits are sent as their bits, since some backends widen them; their derivatives as floats.
     """
-    came = joined(lambda x: collective(differing(x, axis_name)), jax.tree.map(as_bits, message), lead=int(stacked))
-    return jax.tree.map(lambda bits, x: from_bits(bits, x.dtype), came, message)
+
+    def move(tree: Tree) -> Tree:
+        return joined(lambda x: collective(differing(x, axis_name)), tree, lead=int(stacked))
+
+    leaves, structure = jax.tree.flatten(message)
+    came = [from_bits(bits, x.dtype) for bits, x in zip(move(list(map(as_bits, leaves))), leaves, strict=True)]
+    narrow = {i: x for i, x in enumerate(leaves) if small(x)}
+    derived = _tangents.derived_from({i: came[i] for i in narrow}, move, narrow)
+    return jax.tree.unflatten(structure, [derived.get(i, x) for i, x in enumerate(came)])

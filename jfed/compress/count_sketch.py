@@ -77,6 +77,7 @@ def fetch_sgd(
     """
     _validate.positive("fetch_sgd", "learning_rate", learning_rate, "1 applies the clients' mean update")
     _validate.within("fetch_sgd", "momentum", momentum, 0, 1, "0.9 is usual")
+    _validate.has_value("fetch_sgd", "fraction", fraction, "Give a Python float")
     largest = over_tree(top_k(fraction))
     sketch = optax.with_extra_args_support(sketch)
 

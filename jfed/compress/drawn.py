@@ -3,6 +3,7 @@
 Notation: n senders, d numbers, k of them kept, omega of E|C(x) - x|^2 <= omega |x|^2.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -13,7 +14,7 @@ import optax
 
 from jfed import _noise, _origins, _validate, shuffle
 from jfed._training import _optimizer
-from jfed.compress import _few
+from jfed.compress import _few, _scheduled
 from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.core import Tree
@@ -23,7 +24,11 @@ _SEED_BYTES = 8
 
 @_origins.recorded
 def rand_k(
-    fraction: float | None = None, *, k: int | None = None, scale: Literal["unbiased", "none"] = "unbiased"
+    fraction: optax.ScalarOrSchedule | None = None,
+    *,
+    k: int | None = None,
+    scale: Literal["unbiased", "none"] = "unbiased",
+    max_fraction: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Sends k random coordinates, which each sender draws independently (Rand-k).
 
@@ -37,10 +42,13 @@ def rand_k(
       fraction: k / d, rounded up.
       k: the number of coordinates, in place of `fraction`.
       scale: "unbiased" multiplies by d / k, so omega = d / k - 1. "none" is a contraction with delta = k / d.
+      max_fraction: an upper bound that fixes the shapes, as in `top_k`. `fraction` may then be traced or a schedule.
 
     Returns:
       The compressor, which reads the sender's `key`.
     """
+    if max_fraction is not None:
+        return _scheduled.bounded(functools.partial(rand_k, scale=scale), "rand_k", fraction, max_fraction, k)
     amount = _few.amount_of("rand_k", fraction, k)
     if scale not in ("unbiased", "none"):
         raise ValueError(f"rand_k(scale={scale!r}): it must be 'unbiased' or 'none'.")

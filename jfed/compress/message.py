@@ -28,7 +28,7 @@ from jfed import _machine, _marks, _noise, _origins
 from jfed import tree as _tree
 from jfed._distributed import _explicit
 from jfed._training import _chains, _optimizer
-from jfed.compress import _sharded, seeds
+from jfed.compress import _rounding, _sharded, seeds
 from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
 from jfed.statistics import is_running
@@ -71,6 +71,9 @@ def _as_one(node: Any) -> bool:
 def decode(message: Tree) -> Tree:
     """Decompresses a message to the tree of arrays that it represents; leaves that are not `Encoded` stay unchanged.
 
+    Derivatives pass straight through rounding, if a message is decoded in the function that has made it. If it has
+    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused.
+
     >>> from jfed import compress
     >>> halves = compress.top_k(0.5)
     >>> message, _ = halves.update({"w": jnp.array([1.0, -3.0, 2.0, 0.0])}, halves.init({"w": jnp.zeros(4)}))
@@ -93,7 +96,7 @@ def _restored(node: Encoded) -> jax.Array:
                 f"decode(message of {node.decoder.name}): a link has computed with its {name} as with numbers. Put "
                 "compress.decoded() directly after the compressor; in an uplink, put the compressor last."
             )
-    return node.decoder.function(decode(node.payload), node.rest, *node.decoder.settings)
+    return _rounding.restored(node, lambda x: x.decoder.function(decode(x.payload), x.rest, *x.decoder.settings))
 
 
 def nbytes(message: Tree) -> int:
@@ -164,6 +167,9 @@ def operator(
     function at the top level, and pass shapes as its hashable settings. Error feedback needs `contraction=True`, and an
     all-reduce adds up payloads that are `linear`.
 
+    A message of integers without a payload, such as codes with a scale in `rest`, has the derivative of the identity.
+    Any other has that of its decoder, by the floats that it sends. The decoder's field `rounds` overrides this.
+
     In a command, `mine.py:function` stands wherever the name of a compressor may, also for one method, as in
     `ring:uplink=mine.py:function`. Before training, `compare` checks that its message decodes to the shapes of the
     model.
@@ -220,9 +226,11 @@ def operator(
             round = seeds.own_round(round, generator)
         source = _KeepingAxes if extra_args.get("keeps_axes") else Source
         source = _RoundedInSum if extra_args.get("rounds_in_sum") else source
-        message = compressed(updates, key, round, source)
+        updates = _rounding.opened(updates)
+        message = compressed(_rounding.as_sent(updates), key, round, source)
         if shares and not is_shared:
             message = _not_linear(message)
+        message = _rounding.closed(_rounding.made_of(updates, message))
         if is_encoded(message) and message.decoder.name == "over_tree":
             _check_unmasked()
         # Arrays that are sent unchanged are not converted: JAX would cut numpy's int64 to 32 bits.

@@ -19,10 +19,10 @@ import optax
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _tangents, _validate, tree
 from jfed._axis import cut, differing, names_of, typed_like, varying_axes
 from jfed._distributed import _explicit
-from jfed.compress import _sharded
+from jfed.compress import _scheduled, _sharded
 from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback
 from jfed.compress.message import decode
@@ -101,6 +101,7 @@ def one_bit_adam(
         mu, nu = (jax.tree.map(lambda x: _explicit.zeros_like(x, tree.wide_dtype(x)), params) for _ in range(2))
         chunks = cut(ravel_pytree(mu)[0], _workers(axis_name))
         errors = jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])
+        _scheduled.check_no_schedule("one_bit_adam", errors, "Give a fixed fraction")
         return OneBitAdamState(jnp.zeros((), jnp.int32), mu, nu, *errors)
 
     def warm_up(g: Tree, state: OneBitAdamState, key):
@@ -128,7 +129,7 @@ def one_bit_adam(
         count = optax.safe_increment(state.count)
         m_scale, v_scale = 1 - b1**count, 1 - b2 ** jnp.minimum(count, warmup)
         step = jax.tree.map(
-            lambda m, v, u: (m / m_scale / (jnp.sqrt(v / v_scale) + eps)).astype(u.dtype), mu, nu, updates
+            lambda m, v, u: (m / m_scale / (_tangents.root(v / v_scale) + eps)).astype(u.dtype), mu, nu, updates
         )
         return step, OneBitAdamState(count, mu, nu, worker, server)
 

@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _origins, _validate, messages, tree
+from jfed import _origins, _tangents, _validate, messages, tree
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, decode
 from jfed.core import Tree
@@ -170,11 +170,11 @@ def _orthonormal(p: jax.Array) -> jax.Array:
     columns: list[jax.Array] = []
     for i in range(p.shape[1]):
         c = p[:, i]
-        size = jnp.sqrt(jnp.sum(c * c))
+        size = _tangents.root(jnp.sum(c * c))
         for _ in range(2):  # twice is enough in float32
             for b in columns:
                 c = c - b * jnp.sum(b * c)
-        length = jnp.sqrt(jnp.sum(c * c))
+        length = _tangents.root(jnp.sum(c * c))
         # If others span a column, its remainder is rounding error and not a direction.
         columns.append(jnp.where(length > 1e-6 * size, tree.ratio(c, length), c * 0))
     return jnp.stack(columns, axis=1)

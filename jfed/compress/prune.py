@@ -152,6 +152,7 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
     >>> print(message["w"].payload["values"], decode(message)["w"][0])
     [0.5] [0.  0.5]
     """
+    _validate.has_value("nonzeros", "params", params, "Call nonzeros outside of jit, vmap and grad")
     leaves, structure = jax.tree.flatten(params)
     links = []
     for x, yes in zip(leaves, jax.tree.leaves(which(params)), strict=True):
@@ -177,5 +178,5 @@ def _with_params(where: str, params: Tree) -> None:
 
 
 def _share(where: str, name: str, value: float) -> None:
-    if not 0 <= value < 1:
+    if _validate.is_concrete(value) and not 0 <= value < 1:
         raise ValueError(f"{where}({name}={value!r}): {name} must lie in [0, 1); 0.9 leaves a tenth of the weights.")

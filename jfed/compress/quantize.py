@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, _validate
+from jfed import _origins, _tangents, _validate
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
@@ -164,7 +164,8 @@ def terngrad(*, clip: float | None = None, per: Per = None) -> optax.GradientTra
         largest = jnp.max(jnp.abs(y), axis, keepdims=True)
         if clip is None:
             return {"norm": largest}
-        bound = clip * jnp.std(y, axis, keepdims=True)
+        deviation = jnp.std(y, axis, keepdims=True)
+        bound = clip * _tangents.derived_from(deviation, lambda y: _tangents.root(jnp.var(y, axis, keepdims=True)), y)
         return {"norm": jnp.where(bound > 0, jnp.minimum(largest, bound), largest)}
 
     # E|Q(x) - x|^2 = max|x| |x|_1 - |x|^2, at most (sqrt(d) - 1) / 2 of |x|^2.
@@ -283,6 +284,7 @@ def _signed_levels(name, levels, statistics, per, omega):
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
         error = omega(_groups.size(x, per))
         decoder = Decoder(name, _signed, settings, error < 1, False, _groups.packed(x, per, width, levels))
+        decoder = decoder._replace(rounds=_within_norm if name == "terngrad" else None)
         return Encoded({}, coded, decoder, Bound(error, unbiased=True) if math.isfinite(error) else None)
 
     return _sharded.by_shards(operator(name, encode, draws=True))
@@ -301,6 +303,11 @@ def _signed(payload, rest, shape, dtype, per, width, levels):
         return (c.astype(jnp.float32) - levels) * (s["norm"] / levels)
 
     return _groups.decode(rest, value, shape, dtype, per, width)
+
+
+def _within_norm(x, rest, shape, dtype, per, width, levels):
+    norm = _groups.decode(rest, lambda c, s: jnp.broadcast_to(s["norm"], c.shape), shape, "float32", per, width)
+    return jnp.where(jnp.abs(x.astype(jnp.float32)) > norm, jnp.sign(x) * norm, x)
 
 
 def _centroid(payload, rest, shape, dtype, per, bits, centroids):

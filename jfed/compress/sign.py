@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins
+from jfed import _origins, _tangents
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
@@ -72,7 +72,7 @@ def majority_vote() -> optax.GradientTransformation:
     >>> print(vote.update(jnp.array([0.2, -0.6, 0.0]), vote.init(jnp.zeros(3)))[0])
     [ 1. -1.  0.]
     """
-    return optax.stateless(lambda updates, params: jax.tree.map(jnp.sign, updates))
+    return optax.stateless(lambda updates, params: _tangents.straight_through(jax.tree.map(jnp.sign, updates), updates))
 
 
 def _signs(name, scale, per, *, contraction):

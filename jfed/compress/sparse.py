@@ -7,17 +7,20 @@ padded to whole bytes.
 Notation: d numbers, k of them kept, delta of |C(x) - x|^2 <= (1 - delta) |x|^2.
 """
 
+import functools
 import math
 from typing import Literal
 
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
 from jfed import _marks, _noise, _origins, _validate, shuffle
-from jfed.compress import _few, _groups, _select, _sharded
+from jfed.compress import _few, _groups, _scheduled, _select, _sharded, _slots
 from jfed.compress._encoded import Bound
+from jfed.compress._slots import as_bitmap as as_bitmap
+from jfed.compress._slots import by_row as _by_row
+from jfed.compress._slots import width as width
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.compress.sign import scaled_sign
 
@@ -27,11 +30,12 @@ _SAMPLE = 2**15  # least size of a sample
 
 @_origins.recorded
 def top_k(
-    fraction: float | None = None,
+    fraction: optax.ScalarOrSchedule | None = None,
     *,
     block: int | tuple[int, int] | None = None,
     method: Method = "exact",
     k: int | None = None,
+    max_fraction: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Sends the k numbers of largest magnitude of each array (Aji and Heafield 2017, arXiv:1704.05021).
 
@@ -51,6 +55,9 @@ def top_k(
         blocks of that size.
       method: "sampled" is faster for millions of numbers.
       k: the number to keep, in place of `fraction`. Up to 6 positions are sent as indices of 1, 2 or 4 bytes.
+      max_fraction: an upper bound that fixes the shapes. With it, `fraction` may be traced, or a schedule of the extra
+        argument `round`. Unused slots hold zeros, and `sent_nbytes` does not count them. A fraction outside
+        (0, max_fraction] raises a `ValueError`, or if it is traced makes the message NaN.
 
     Returns:
       The compressor.
@@ -60,6 +67,9 @@ def top_k(
     >>> print(message.payload["values"], message.rest["positions"])
     [-3.  2.] [6]
     """
+    if max_fraction is not None:
+        make = functools.partial(top_k, block=block, method=method)
+        return _scheduled.bounded(make, "top_k", fraction, max_fraction, k)
     amount = _few.amount_of("top_k", fraction, k)
     sides = () if block is None else block if isinstance(block, tuple) and len(block) == 2 else (block,)
     for side in sides:
@@ -125,11 +135,12 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
 
 @_origins.recorded
 def random_k(
-    fraction: float | None = None,
+    fraction: optax.ScalarOrSchedule | None = None,
     *,
     scale: Literal["unbiased", "none"] = "unbiased",
     seed: int = 0,
     k: int | None = None,
+    max_fraction: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Sends k random coordinates, the same for all senders of a round.
 
@@ -148,10 +159,14 @@ def random_k(
       scale: "unbiased" or "none".
       seed: determines the positions, with the extra argument `round`.
       k: the number of coordinates, in place of `fraction`.
+      max_fraction: an upper bound that fixes the shapes, as in `top_k`. `fraction` may then be traced or a schedule.
 
     Returns:
       The compressor.
     """
+    if max_fraction is not None:
+        make = functools.partial(random_k, scale=scale, seed=seed)
+        return _scheduled.bounded(make, "random_k", fraction, max_fraction, k)
     amount = _few.amount_of("random_k", fraction, k)
     if scale not in ("unbiased", "none"):
         raise ValueError(f"random_k(scale={scale!r}): it must be 'unbiased' or 'none'.")
@@ -185,6 +200,7 @@ def ternary(fraction: float, *, method: Method = "exact") -> optax.GradientTrans
 
     Arguments are those of `top_k`; with `"sampled"` it is no contraction.
     """
+    _validate.has_value("ternary", "fraction", fraction, "Give a Python float")
     return optax.chain(top_k(fraction, method=method), scaled_sign())
 
 
@@ -193,11 +209,7 @@ def _sparse(row: jax.Array, words: jax.Array, k: int) -> tuple[jax.Array, jax.Ar
     d = row.shape[0]
     positions = _select.positions(words, k, d)
     values = jnp.where(positions < d, row[jnp.minimum(positions, d - 1)], 0)
-    if as_bitmap(d, k):
-        # A bitmap from a sample may have more than k positions; only those sent are marked.
-        marks = jnp.zeros(d, bool).at[positions].set(True, mode="drop", unique_indices=True, indices_are_sorted=True)
-        return values, lax.bitcast_convert_type(_select.bitmap(marks), jnp.uint8).reshape(-1)[: -(-d // 8)]
-    return values, _groups.pack(positions.astype(jnp.uint32), width(d))
+    return values, _slots.packed(positions, d)
 
 
 def _message(name: str, x: jax.Array, values: jax.Array, positions: jax.Array, b: int, *, contraction: bool) -> Encoded:
@@ -212,22 +224,11 @@ def _scatter(payload, rest, shape, dtype, b, k):
     d, values = math.prod(shape), payload["values"]
 
     def of_block(values, packed):
-        if as_bitmap(b, k):
-            words = lax.bitcast_convert_type(jnp.pad(packed, (0, -packed.shape[0] % 4)).reshape(-1, 4), jnp.uint32)
-            positions = _select.positions(words, k, b)
-        else:
-            positions = _groups.unpack(packed, width(b))[:k].astype(jnp.int32)
+        positions = _slots.unpacked(packed, b, k)
         return jnp.zeros(b, values.dtype).at[positions].set(values, mode="drop")
 
     blocks = _by_row(of_block, values, rest["positions"])
     return (blocks if blocks.size == d else blocks.reshape(-1)[:d]).reshape(shape).astype(dtype)
-
-
-def _by_row(f, *arrays):
-    """Applies a function of vectors along the last axis."""
-    for _ in range(arrays[0].ndim - 1):
-        f = jax.vmap(f)
-    return f(*arrays)
 
 
 def _tiles(x: jax.Array, height: int, width: int) -> jax.Array:
@@ -252,16 +253,7 @@ def _drawn(words: jax.Array, k: int, d: int) -> jax.Array:
     return shuffle.position(shuffle.draw(words), jnp.arange(k, dtype=jnp.int32), d)
 
 
-def width(d: int) -> int:
-    """Returns the bits of an index from 0 to d, where d marks an empty slot."""
-    return d.bit_length()
-
-
-def as_bitmap(d: int, k: int) -> bool:
-    """Returns whether a bitmap of k positions below d takes no more bytes than indices."""
-    return -(-d // 8) <= _groups.nbytes(k, width(d))
-
-
 def _fraction(where: str, value: float, name: str = "fraction") -> None:
+    _validate.has_value(where, name, value, "Give a Python float")
     if not 0 < value <= 1:
         raise ValueError(f"{where}({name}={value!r}): {name} must lie in (0, 1]; 0.01 keeps a hundredth.")

@@ -19,6 +19,7 @@ import optax
 
 from jfed import _validate, compress, declare, tree
 from jfed._training import _keys, _optimizer
+from jfed.compress import _rounding
 from jfed.compress.drawn import sender_for
 from jfed.compress.words import link_of
 from jfed.core import Algorithm, ClientWork
@@ -120,9 +121,10 @@ def _choco(where, work, topology, compressor, step_size, options, *, overlap=Fal
 
         def encode(change, state, i):
             own = jax.random.fold_in(jax.random.fold_in(net.key, _keys.UPLINK), i)
-            return compressor.update(
+            message, state = compressor.update(
                 change, _keys.with_own_keys(state, own), key=own, round=net.round, **sender_for(state, i, net.key)
             )
+            return _rounding.opened(message), state
 
         all_peers = jnp.arange(graph.peers(topology))
         message, state = jax.vmap(encode)(minus(x, memory["public"]), memory["compressor"], all_peers)
@@ -132,7 +134,7 @@ def _choco(where, work, topology, compressor, step_size, options, *, overlap=Fal
         state = tree.select(reached, state, memory["compressor"])
         public = plus(memory["public"], q)
         # Sums of differences, so that a part common to all models leaves no rounding error.
-        pull = plus(memory["pull"], minus(net.mix(q, message, reached), q))
+        pull = plus(memory["pull"], minus(net.mix(q, _rounding.closed(message), reached), q))
         if not overlap:
             x = averaged(x, pull)
         return x, optimizer, {"public": public, "pull": pull, "compressor": state}

@@ -21,9 +21,10 @@ from jfed._distributed import _explicit
 from jfed._training import _declaration, _keys, _optimizer, _stepping
 from jfed._training._influence import as_trained
 from jfed.clients.cores import by_default
+from jfed.compress import _rounding
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
 from jfed.gossip import mix
-from jfed.gossip.mix.weights import senders
+from jfed.gossip.mix.weights import decoded, senders
 from jfed.gossip.topology import graph
 from jfed.local import _keeping
 
@@ -201,7 +202,8 @@ def _messages(
         sent = x if sent is None else sent
         to_all.append(mixer.nbytes(sent) // graph.peers(topology))
         now = weights if speaks is None else mixer.alike(mix.only_of(topology, weights, mixer.alike(speaks)))
-        return mixer.combine(x, sent, now, jax.random.fold_in(key, len(to_all)))
+        own_key = jax.random.fold_in(key, len(to_all))
+        return _rounding.delivered(lambda sent, x, *rest: mixer.combine(x, sent, *rest), decoded, sent, x, now, own_key)
 
     def receive_fn(sent: Tree, slot: int) -> Tree:
         by_slot[slot] = mixer.nbytes(sent) // graph.peers(topology)

@@ -19,6 +19,7 @@ from jfed import _origins, _validate, compress, tree
 from jfed._distributed import _explicit
 from jfed._training import _keys, _labels
 from jfed._validate import takes
+from jfed.compress._scheduled import check_no_schedule
 from jfed.core import Tree
 from jfed.mesh import devices_along, shard_map
 
@@ -56,6 +57,7 @@ def coded(compressor: optax.GradientTransformation) -> Callable:
 
     def rule(x: jax.Array, *rest: jax.Array) -> Tree:
         state = _keys.with_own_keys(transform.init(x), rest[-1])
+        check_no_schedule("coded", state, "Give a fixed fraction")
         return transform.update(x, state, x, key=rest[-1], round=jax.random.bits(rest[-1]))[0]
 
     return rule

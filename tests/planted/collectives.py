@@ -59,4 +59,18 @@ FAULTS = [
         "_SERVERS else 3)",
         "tests/collectives/test_casts.py -k halves",
     ),
+    Fault(
+        "straight through: an absent device's cast counts",
+        "jfed/collectives/uplinks.py",
+        "lax.psum(x if is_here is None else jnp.where(is_here, x, 0), axis_name)",
+        "lax.psum(x, axis_name)",
+        "tests/collectives/test_transforms.py -k absent",
+    ),
+    Fault(
+        "straight through: 16 bits lose their derivative on the wire",
+        "jfed/compress/_wire.py",
+        "for i, x in enumerate(leaves) if small(x)}",
+        "for i, x in enumerate(leaves) if False}",
+        "tests/collectives/test_transforms.py -k 16_bits",
+    ),
 ]

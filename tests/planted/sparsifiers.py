@@ -5,7 +5,7 @@ from planted import Fault
 FAULTS = [
     Fault(
         "sparsifiers: the index of an empty slot lacks a bit",
-        "jfed/compress/sparse.py",
+        "jfed/compress/_slots.py",
         "return d.bit_length()",
         "return (d - 1).bit_length()",
         "tests/compress/test_sparse.py -k empty_slot",

@@ -94,6 +94,8 @@ def summary(program: ClosedJaxpr) -> list[str]:
 
     def lines(jaxpr: Jaxpr) -> Iterator[str]:
         for eqn in jaxpr.eqns:
+            if isinstance(holder := bodies.of(eqn), bodies.CustomJvp) and holder.is_only_a_rule:
+                continue
             numbers = [_number(v.val) for v in eqn.invars if isinstance(v, Literal) and not np.ndim(v.val)]
             options = [(name, x) for name, x in eqn.params.items() if isinstance(x, int | float)]
             shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]

@@ -15,6 +15,7 @@ from jfed.algorithms._builder._client import Client, no_loss, of_step
 from jfed.algorithms._builder._forward import Forward, Setting, in_one_pass
 from jfed.algorithms._builder._returned import check_term, explaining, like_before, own_containers, pair
 from jfed.algorithms._work import measured, per_array, remade
+from jfed.compress import _rounding
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms
 from jfed.local._keeping import KeepingWork
@@ -246,9 +247,9 @@ def _up(method: AtClient, shared: Shared, client: Client, last: Tree) -> Result:
         memory = memory if method.nested is None else method.nested(memory, before)
         memory = like_before(method.where, "up", "memory", memory, before)
     if method.of_gradients:
-        return Result(jax.tree.map(jnp.asarray, message), memory, running(last))
+        return Result(_rounding.mapped(jnp.asarray, message), memory, running(last))
     change = optax.tree.sub(running(shared.params), running(last))
-    return Result(jax.tree.map(jnp.asarray, message), memory, change, sends_model=message is last)
+    return Result(_rounding.mapped(jnp.asarray, message), memory, change, sends_model=message is last)
 
 
 def running(params: Tree) -> list:

@@ -23,6 +23,7 @@ from jfed.algorithms._builder._phases import Phase, Trains
 from jfed.algorithms._builder._returned import like_before, own_containers
 from jfed.algorithms._round.round import WithMetrics
 from jfed.algorithms._work import SENDS_MORE, by_part
+from jfed.compress import _rounding
 from jfed.core import ClientWork, Shared, Tree
 from jfed.local import _terms
 from jfed.statistics import is_running
@@ -330,7 +331,7 @@ def _are_statistics(node: Any, params: Tree) -> bool:
 
 def _map_statistics(function: Callable[[Tree], Tree], message: Tree, params: Tree) -> Tree:
     """Changes the nodes of a message, outside its shares, that are like running statistics of the model."""
-    return jax.tree.map(lambda x: function(x) if _are_statistics(x, params) else x, message, is_leaf=_is_part)
+    return _rounding.mapped(lambda x: function(x) if _are_statistics(x, params) else x, message, is_leaf=_is_part)
 
 
 def _statistics_in(message: Tree, params: Tree) -> list:

@@ -19,6 +19,7 @@ from jfed.algorithms._builder._forward import Forward, Setting, masked
 from jfed.algorithms._builder._phases import Phase, Trains, steps_of
 from jfed.algorithms._builder._shares import Share
 from jfed.algorithms._work import SENDS_MORE
+from jfed.compress._scheduled import check_no_schedule
 from jfed.compress.drawn import sender_for
 from jfed.compress.words import link_of
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -173,6 +174,7 @@ class Client:
                 f"{where}(uplink=...): it has a state, as error feedback does, and {where} keeps its own. Give the "
                 "plain compressor, or take compressed_gd."
             )
+        check_no_schedule(where, state, "Give a fixed fraction")
         self._messages += 1
         key = jax.random.fold_in(_secrets.public(self._shared), _keys.UPLINK)
         key = jax.random.fold_in(key, _keys.UPLINK - self._messages)

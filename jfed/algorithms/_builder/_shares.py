@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import tree
+from jfed.compress._encoded import is_encoded
 from jfed.core import Tree
 
 _ROUNDING = 1e-6  # a weight that is meant to be 0, such as 1 - cosine, may lie so far below it
@@ -52,7 +53,7 @@ def apart(message: Tree) -> Tree:
     if not has_shares(message):
         return message
     values = _each(lambda share: share.value, message)
-    weights = jax.tree.map(lambda x: Share(None, x.weight) if is_share(x) else None, message, is_leaf=is_share)
+    weights = jax.tree.map(lambda x: Share(None, x.weight) if is_share(x) else None, message, is_leaf=_is_whole)
     return Apart(values, weights)
 
 
@@ -115,7 +116,12 @@ def nbytes(message: Tree) -> jax.Array:
 
 
 def _each(change: Callable[[Share], Tree], message: Tree) -> Tree:
-    return jax.tree.map(lambda node: change(node) if is_share(node) else node, message, is_leaf=is_share)
+    return jax.tree.map(lambda node: change(node) if is_share(node) else node, message, is_leaf=_is_whole)
+
+
+def _is_whole(node: Any) -> bool:
+    """A compressed array that is taken apart loses its derivative."""
+    return is_share(node) or is_encoded(node)
 
 
 def _by_array(function: Callable[[jax.Array, jax.Array], Any], share: Share) -> Tree:

@@ -22,6 +22,8 @@ from jfed._training import _keys, _optimizer, _secrets, _stepping
 from jfed._training._influence import OwnNoise, as_trained
 from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer, _summing
+from jfed.compress import _rounding
+from jfed.compress._scheduled import has_empty_slots
 from jfed.compress.drawn import sender_for
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms
@@ -55,6 +57,11 @@ class ClientSide:
     def decoded_model(self, shared: Shared) -> Tree:
         """A tree like those arrays, in the dtypes of the model."""
         return self.decode(self.message(shared.params), shared)
+
+    def nbytes_by_values(self, message: Tree) -> jax.Array | None:
+        """The bytes of a message, [], if its shapes do not tell them."""
+        declared = None if self.nbytes is None else self.nbytes(message)
+        return compress.sent_nbytes(message) if declared is None and has_empty_slots(message) else declared
 
     def blank(self, shared: Shared) -> Tree:
         """What the uplink makes of an update of zeros, which the server can compute itself."""
@@ -344,6 +351,7 @@ def _compressed(side: ClientSide, update: Tree, state: Tree, shared: Shared, cli
     if side.uplink is not None:
         structure = jax.tree.structure(state)
         message, state = side.uplink.update(update, state, like, **extra_args)
+        message = _rounding.refusing_if_lost(message, update)
         if jax.tree.structure(state) != structure:  # type: ignore[operator]
             raise ValueError(
                 "federated(uplink=...): a link changes the structure of its state, as it does if it follows a "
@@ -385,7 +393,7 @@ def _receive(
 
     received = Received(sent.message, decoded, client.weight, weighted, reports)
     kept, added = combination.add(side, received, shared, client)
-    kept |= {"remembered": before, "bytes": None if side.nbytes is None else side.nbytes(sent.message)}
+    kept |= {"remembered": before, "bytes": side.nbytes_by_values(sent.message)}
     added |= {
         "weight": or_zeros(reports, client.weight),
         "trained": or_zeros(reports & tree.all_finite({**sent.trained, "terms": None}), sent.trained),

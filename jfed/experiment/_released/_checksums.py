@@ -30,6 +30,7 @@ _LATER_ARGUMENTS = {  # of jfed's functions; folders hold checksums without them
     "fedmd": ("smoothing",),
     "fedu": ("drift_in",),
     "fedema": ("drift_in",),
+    **dict.fromkeys(("top_k", "random_k", "rand_k"), ("max_fraction",)),
 }
 _LATER_VARIABLES = {"attacked.<locals>.update_fn": ("has_state",)}  # which follow from the others of a closure
 
