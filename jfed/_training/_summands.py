@@ -32,6 +32,7 @@ class Protection(NamedTuple):
       packed: `codes -> arrays`, those that travel.
       fitted: `(weighted message, row) -> (factor, row)`, by which a message is shortened to fit a grid.
       noise_of: the clients whose shares of noise a sum needs for its guarantee.
+      differentiable: of a summation that rounds, the same one with `Carried` codes, which passes derivatives.
     """
 
     scale: Callable | None = None
@@ -40,6 +41,14 @@ class Protection(NamedTuple):
     packed: Callable[[Tree], Tree] = lambda codes: packed(codes)
     fitted: Callable | None = None
     noise_of: int = 0
+    differentiable: Summation | None = None
+
+
+class Carried(NamedTuple):
+    """The codes of a message or of a sum, beside zeros that have its derivative and are not sent."""
+
+    codes: Tree
+    zeros: list[jax.Array]
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=["message"], meta_fields=["parts", "counts", "model"])

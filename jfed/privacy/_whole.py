@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, tree
+from jfed import _marks, _tangents, tree
 from jfed._training._summands import OnGrid, Parted, Protection, Static, in_shapes, is_on_grid, without_grid
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy import _former, _norms
@@ -52,7 +52,7 @@ def whole_messages(*, clip: float | _norms.ByNoise, noise: float, clients: float
     def lengths(message: Parted) -> jax.Array:
         """|m_j|, [P]."""
         squares = jnp.array([jnp.sum(jnp.square(x)) for x in jax.tree.leaves(tree.wide(message))])
-        return jnp.sqrt(jax.ops.segment_sum(squares, parts_of(message), parts_of(message).max() + 1))
+        return _tangents.root(jax.ops.segment_sum(squares, parts_of(message), parts_of(message).max() + 1))
 
     def is_first(shared: Shared) -> jax.Array:
         return jnp.asarray(rule is not None) & (shared.round == 0)

@@ -140,6 +140,9 @@ def _checked(budget: Budget) -> Budget:
     for name in ("epsilon", "delta", "clip"):
         if isinstance(getattr(budget, name), str | bool):
             raise ValueError(f"{where}({name}={getattr(budget, name)!r}): it must be a number. Write {budget.kind}:8.")
+    for name in ("epsilon", "delta"):
+        cure = "Give a Python float, or trace the noise of privacy.gaussian"
+        _validate.has_value(where, name, getattr(budget, name), cure, decides="the noise, which the host calibrates")
     _validate.positive(where, "epsilon", budget.epsilon, "1 to 10 is usual")
     if budget.delta is not None:
         _validate.within(where, "delta", budget.delta, 1e-14, 0.5, "choose it below one over the clients or examples")

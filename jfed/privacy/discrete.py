@@ -25,8 +25,8 @@ from jfed._training import _keys
 from jfed._training._influence import with_noise
 from jfed._training._summands import OnGrid, Protection, Static, in_shapes, signed
 from jfed.core import Cohort, Shared, Summation, Tree
-from jfed.privacy import _former, _rotation
-from jfed.privacy.users import clip_client
+from jfed.privacy import _former, _rotation, _unrounded
+from jfed.privacy.users import clip_client, divisor
 
 _SIGMA = 4.0  # of one client's noise, at least: the sum of n draws is then as good as one discrete Gaussian
 _MOST = 4096.0  # at most, since a table of the distribution is kept
@@ -71,6 +71,7 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         the model is so large that rounding would cost more noise.
     """
     _validate.positive("discrete_gaussian", "clip", clip, "0.1 to 1 is usual")
+    _validate.has_value("discrete_gaussian", "noise", noise, "Give a Python float, or take privacy.gaussian")
     _validate.positive("discrete_gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
     _validate.at_least_one("discrete_gaussian", "fewest", fewest, "0.8 * clients is usual")
     _validate.positive("discrete_gaussian", "clients", clients, "it is the expected number of clients in a round")
@@ -112,6 +113,7 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         return Static(min(count, clients_.drawn.at_most or count)) if is_packed() else jnp.zeros(count)
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: Tree) -> Tree:
+        message = _unrounded.refused("discrete_gaussian", message)
         clipped, _ = clip_client("discrete_gaussian", message, client, clip)
         leaves, structure = jax.tree.flatten(clipped)
         if not is_packed():
@@ -143,8 +145,13 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         floats = with_noise(floats, "discrete", fewest, noise)
         return floats, state, {"noise": jnp.asarray(noise, float), "too_few": (~enough).astype(jnp.int32)}
 
+    def in_norms(message: Tree, shared: Shared, client: Cohort, row: Tree) -> Tree:
+        clipped, _ = clip_client("discrete_gaussian", message, client, clip)
+        return jax.tree.map(lambda x: jnp.where(client.weight > 0, x / clip, 0), clipped)
+
     _marks.add(encode, protects=Protection(noise_of=fewest))
-    return Summation(lambda message: (), prepare, encode, decode, normalise_by=float(clients), by_clients=True, apart=1)
+    summation = Summation(lambda message: (), prepare, encode, decode, divisor(clients), by_clients=True, apart=1)
+    return _unrounded.declared(summation, in_norms, unit=clip)
 
 
 def _bits_for(magnitude: float) -> int:

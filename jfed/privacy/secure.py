@@ -8,6 +8,7 @@ Notation: C updates of a sum at most, A quantised arrays, b bits of the quantise
 """
 
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +18,7 @@ from jfed import _marks, _noise, _origins, _validate, tree
 from jfed._training import _keys
 from jfed._training._summands import OnGrid, Protection, Static, Wide, is_on_grid, packed, signed, unpacked
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
-from jfed.privacy import _former, _grid, _rotation, discrete, summing
+from jfed.privacy import _former, _grid, _rotation, _unrounded, discrete, summing
 from jfed.privacy._grid import levels_of
 
 _FIRST_RANGE = 2.0**-7  # one that is too small only shortens the first step
@@ -87,9 +88,8 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
         }
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict) -> dict:
-        if "fit" in row:
-            message = jax.tree.map(lambda x: row["fit"] * x, message)
-        nodes, structure = jax.tree.flatten(message, is_leaf=lambda node: isinstance(node, OnGrid | Wide))
+        message = _unrounded.refused("secure_aggregation", message)
+        nodes, structure = _nodes(message, row)
         others = [None if isinstance(x, OnGrid | Wide) else x for x in nodes]
         codes = _rounded([x for x in nodes if is_on_grid(x)], shared, client, row)
         codes["fine"] = fine.encode(
@@ -127,7 +127,35 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
         return jnp.full(sum(map(is_on_grid, jax.tree.leaves(message, is_leaf=is_on_grid))), _FIRST_RANGE)
 
     _marks.add(encode, protects=Protection(fewest=fewest, fitted=_fitted))
-    return Summation(init, prepare, encode, decode, by_clients=True)
+    return _unrounded.declared(Summation(init, prepare, encode, decode, by_clients=True), _within_ranges)
+
+
+def _nodes(message: Tree, row: dict) -> tuple[list, Any]:
+    """The arrays of a message with their marks, shortened if it has been fitted to the grid; and its structure."""
+    if "fit" in row:
+        message = jax.tree.map(lambda x: row["fit"] * x, message)
+    return jax.tree.flatten(message, is_leaf=lambda node: isinstance(node, OnGrid | Wide))
+
+
+def _within_ranges(message: Tree, shared: Shared, client: Cohort, row: dict) -> list:
+    """What the codes of a message would stand for without rounding."""
+    ranges = iter(row["ranges"])
+
+    def one(node: Any) -> Tree:
+        if not is_on_grid(node):
+            return summing.saturated(node, row["wide" if isinstance(node, Wide) else "fine"]["most"])
+        largest = next(ranges) * row["shares"].weight
+        return _within_norm(node, shared) if node.is_unit else summing.saturated(node, largest)
+
+    return list(map(one, _nodes(message, row)[0]))
+
+
+def _within_norm(array: OnGrid, shared: Shared) -> jax.Array:
+    """The same for a private message, which is shortened a little to leave room for rounding."""
+    rotated = _rotation.rotated(array.values, _seed(shared))
+    longest = _steps_in_norm(rotated.size, array.bits)
+    in_steps = summing.saturated(rotated * discrete._steps(longest, rotated.size), levels_of(array.bits))
+    return _rotation.rotated_back(in_steps / longest, len(array.values), _seed(shared))
 
 
 def _rule() -> _grid.Rule:

@@ -15,11 +15,12 @@ from jax import lax
 from jax.experimental import io_callback
 from jax.flatten_util import ravel_pytree
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import _marks, _origins, _tangents, _validate, tree
+from jfed._jax import compatibility
 from jfed._training import _secrets
 from jfed._training._summands import Protection, protection_of
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
-from jfed.privacy import chacha20
+from jfed.privacy import _unrounded, chacha20
 from jfed.privacy.secagg import protocol, together
 from jfed.privacy.secagg.protocol import Plan, plan
 
@@ -77,7 +78,9 @@ def chain(*parts: Summation) -> Summation:
             metrics |= more
         return total, tuple(after[::-1]), metrics
 
-    _marks.add(encode, protects=_chained([protection_of(part) for part in parts]))
+    carrying = _unrounded.in_a_row(parts)
+    protection = _chained([protection_of(part) for part in parts])
+    _marks.add(encode, protects=protection._replace(differentiable=chain(*carrying) if carrying else None))
     return Summation(
         init=init,
         prepare=prepare,
@@ -138,6 +141,7 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
         return {name: jnp.broadcast_to(x, count) for name, x in {"most": most, "unit": unit, "finer": finer}.items()}
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict[str, jax.Array]) -> dict:
+        message = _unrounded.refused("fixed_point", message)
         leaves = jax.tree.leaves(message)
         if not all(jnp.issubdtype(x.dtype, jnp.floating) for x in leaves):
             raise ValueError("fixed_point(): the message holds integers already; follow discrete_gaussian by masks().")
@@ -161,7 +165,13 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
             floats = jax.tree.map(jnp.add, floats, as_floats(total["errors"], rows["unit"] * rows["finer"]))
         return floats, state, {"saturated": total["saturated"]}
 
-    return Summation(lambda message: (), prepare, encode, decode, by_clients=True)
+    summation = Summation(lambda message: (), prepare, encode, decode, by_clients=True)
+    return _unrounded.declared(summation, lambda message, shared, client, row: saturated(message, row["most"]))
+
+
+def saturated(message: Tree, most: jax.Array | int) -> Tree:
+    """The floats that a grid with this range holds of a message, before they are rounded."""
+    return jax.tree.map(lambda x: jnp.clip(x.astype(float), -most, most), message)
 
 
 @_origins.recorded
@@ -203,6 +213,8 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
       jax.errors.JaxRuntimeError: in a round in which one client alone reports, or too few to remove the masks; in a
         sweep whose settings share a round's clients.
     """
+    for name, rate in (("corrupt", corrupt), ("dropout", dropout)):
+        _validate.has_value("masks", name, rate, "Give a Python float; it changes no bit of the sum")
     _validate.within("masks", "corrupt", corrupt, 0.0, 1.0, "0.05 is usual")
     _validate.within("masks", "dropout", dropout, 0.0, 1.0, "0.05 is usual")
 
@@ -232,7 +244,8 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         shapes = _no_masks(count, planned.neighbours + 1) | {"round": np.int32(0)}
         # Runs side by side differ in params or key, and each needs keys of its own.
         run = [x.reshape(-1)[:1] for x in (*jax.tree.leaves(shared.params), jax.random.key_data(shared.key))]
-        found = io_callback(functools.partial(_begin, planned), shapes, _who(clients), run)
+        compatibility.allow_callbacks_in_checkpoints()
+        found = io_callback(functools.partial(_begin, planned), shapes, _who(clients), _tangents.constant(run))
         return found | {"round": jnp.broadcast_to(found["round"], count)}
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict[str, jax.Array]) -> Tree:

@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _machine, _origins, _validate, tree
+from jfed import _machine, _origins, _tangents, _validate, tree
 from jfed._jax import compatibility
 from jfed._training import _chains, _keys, _secrets
 from jfed._training._influence import OwnNoise, with_noise
@@ -145,9 +145,14 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
         prepare=lambda state, shared, clients_: jnp.broadcast_to(state, clients_.ids.shape),
         encode=encode,
         decode=decode,
-        normalise_by=float(clients),
+        normalise_by=divisor(clients),
         apart=1,
     )
+
+
+def divisor(clients: float) -> float:
+    """The expected number of clients as the `normalise_by` of a summation; it may be traced."""
+    return float(clients) if _validate.is_concrete(clients) else clients
 
 
 def clip_client(where: str, message: Tree, client: Cohort, norm: jax.Array | float) -> tuple[Tree, jax.Array]:
@@ -188,8 +193,10 @@ def clip_to(where: str, update: Tree, norm: jax.Array | float) -> tuple[Tree, ja
             "in optax.chain(privacy.local_gaussian(...), compress.quantize(8))."
         )
     update = tree.wide(update)
-    length = optax.tree.norm(update)
+    length = _tangents.root(optax.tree.norm(update, squared=True))
     factor = jnp.minimum(1.0, norm / jnp.maximum(length, 1e-30))
+    # The derivative of that quotient would overflow for an update of zeros.
+    factor = _tangents.derived_from(factor, lambda norm, length: norm / jnp.maximum(length, norm), norm, length)
     return jax.tree.map(lambda x: x * factor, update), length
 
 
@@ -210,6 +217,8 @@ def normal(key: jax.Array, like: Tree, scale: jax.Array | float) -> Tree:
 def _share_noise(clip: AdaptiveClip, noise: float, clients: float) -> float:
     """The noise on the number of clients not clipped; it must leave a share of the budget for the updates."""
     chosen = clients / 20 if clip.share_noise is None else clip.share_noise
+    if not _validate.is_concrete(chosen):
+        return jnp.where(chosen == 0, 1.0, chosen)  # type: ignore[return-value]
     if _validate.is_concrete(noise) and noise and noise >= 2 * chosen:
         raise ValueError(
             f"gaussian(noise={noise}, clip=AdaptiveClip(share_noise={chosen:g})): share_noise must be above half of "
@@ -262,7 +271,7 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
         prepare=lambda state, shared, clients_: clients_.weight,
         encode=encode,
         decode=decode,
-        normalise_by=float(clients),
+        normalise_by=divisor(clients),
         apart=apart,
     )
 

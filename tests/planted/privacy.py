@@ -178,4 +178,25 @@ FAULTS = [
         "    needed",
         "tests/programs/test_checkpoints.py -k dp_sgd",
     ),
+    Fault(
+        "straight through: saturation counts as rounding",
+        "jfed/privacy/summing.py",
+        "jnp.clip(x.astype(float), -most, most)",
+        "x.astype(float)",
+        "tests/privacy/test_transforms.py -k beyond_the_grid",
+    ),
+    Fault(
+        "straight through: discrete noise does not grow with the norm",
+        "jfed/privacy/_unrounded.py",
+        "constant([x / unit for x in floats])",
+        "constant([0 * x for x in floats])",
+        "tests/privacy/test_transforms.py -k discrete_noise",
+    ),
+    Fault(
+        "straight through: a discarded sum has a derivative",
+        "jfed/privacy/_unrounded.py",
+        'metrics.get("too_few", 0) == 0',
+        "True",
+        "tests/privacy/test_transforms.py -k discarded",
+    ),
 ]

@@ -125,12 +125,12 @@ class Buffered(Stacked):
         def codes_of(change: Tree, factor: jax.Array, client: Cohort) -> Tree:
             weight = factor * client.weight
             received = Received(change, change, weight, optax.tree.scale(weight, change), client.weight > 0)
-            return encoded.add(as_is, received, shared, client)[1]["message"]
+            return encoded.add(as_is, received, shared, client)[1]
 
         each = changes, factors, clients
         nothing = tree.zeros(jax.eval_shape(lambda: codes_of(*tree.take(each, jnp.int32(0)))))
         total, _ = jax.lax.scan(lambda total, one: (optax.tree.add(total, codes_of(*one)), None), nothing, each)
-        added = {"message": total, "weight": jnp.sum(weights)}
+        added = total | {"weight": jnp.sum(weights)}
         return encoded.decoded(as_is, state, Trained(shared, clients, {"reports": weights > 0}, added, shared.params))
 
 

@@ -14,13 +14,18 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import compress, messages, tree
+from jfed import _tangents, compress, messages, tree
 from jfed._training import _influence, _secrets
-from jfed._training._summands import Protection, Static, protection_of
+from jfed._training._summands import Carried, Protection, Static, protection_of
 from jfed.algorithms import _summing
 from jfed.algorithms._round.client import ClientSide, Received, Trained, first_of, for_work, or_zeros
 from jfed.algorithms._round.combination import Combination, Combined, divided
 from jfed.core import Cohort, Shared, Summation, Tree
+
+_INTEGERS = (
+    "federated(summed_as=...): its clients send integers, which carry no derivative. Let privacy.fixed_point() "
+    "make the integers, in a privacy.chain with your own parts."
+)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -41,6 +46,11 @@ class Encoded(Combination):
     def protection(self) -> Protection:
         """What the summation declares."""
         return protection_of(self.summed_as)
+
+    @property
+    def differentiable(self) -> Summation | None:
+        """The form of a summation that passes derivatives through its rounding; none can come from other machines."""
+        return None if self.reaches_nodes else self.protection.differentiable
 
     def summand(self, side: ClientSide, message: Tree, shared: Shared) -> Tree:
         """What the summation gets of a message, before it is weighted."""
@@ -102,8 +112,8 @@ class Encoded(Combination):
             # A dropped client sends zeros, so that its examples decide no count and no share of noise.
             is_in_sum = client.weight > 0
         shared = self._with_secret(shared, client.state.get("secret"))
-        codes = self.summed_as.encode(received.if_reported(weighted), shared, for_work(client), row)
-        return {"reports": is_in_sum}, added | {"message": or_zeros(is_in_sum, codes)}
+        codes = self._encoded(received.if_reported(weighted), shared, for_work(client), row)
+        return {"reports": is_in_sum}, added | or_zeros(is_in_sum, codes)
 
     def combine(self, side: ClientSide, state: Tree, params: Tree, trained: Trained) -> Combined:
         """Decodes the sum, and lets the server read and use only what the protection allows."""
@@ -141,7 +151,12 @@ class Encoded(Combination):
         in_sum = for_work(clients._replace(weight=jnp.where(trained.kept["reports"], clients.weight, 0.0)))
         seen = self._with_secret(shared, trained.kept.get("secret"))  # that of a server of nodes
         rows = clients.state["summed"]
-        total, after, metrics = self.summed_as.decode(trained.added["message"], state, seen, in_sum, rows)
+        total = trained.added["message"]
+        if self.differentiable is not None:
+            total = Carried(total, trained.added["derivative"])
+        total, after, metrics = (self.differentiable or self.summed_as).decode(total, state, seen, in_sum, rows)
+        if self.differentiable is None and "derivative" in trained.added:
+            total = _tangents.straight_through(total, _tangents.refused(trained.added["derivative"], _INTEGERS))
         blank = functools.partial(side.blank, shared)
         total = _summing.restored(self.protection, total, blank, lambda one: side.decoded(one, shared))
         metrics = dict(metrics)
@@ -169,8 +184,24 @@ class Encoded(Combination):
             )
         return codes
 
+    def _encoded(self, weighted: Tree, *arguments: Tree) -> dict:
+        """The codes of a client under "message", and if they are integers, zeros with their "derivative"."""
+        if self.differentiable is not None:
+            codes, zeros = self.differentiable.encode(weighted, *arguments)
+            return {"message": codes, "derivative": zeros}
+        codes = self.summed_as.encode(weighted, *arguments)
+        if self.reaches_nodes or not _are_integers(codes):
+            return {"message": codes}
+        # One number of each array tells the server whether there is a derivative to refuse.
+        return {"message": codes, "derivative": _tangents.carrier([x.ravel()[:1] for x in jax.tree.leaves(weighted)])}
+
     def _with_secret(self, shared: Shared, secret: jax.Array | None) -> Shared:
         return _secrets.for_summation(self.summed_as, _secrets.deployed(shared, secret))
+
+
+def _are_integers(codes: Tree) -> bool:
+    """Whether most numbers are, as codes beside a scale and unlike floats beside a count."""
+    return sum(jnp.size(x) * (-1 if _tangents.is_float(x) else 1) for x in jax.tree.leaves(codes)) > 0
 
 
 def uplink_for(

@@ -11,11 +11,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, tree
+from jfed import _marks, _validate, tree
 from jfed._programs import _dependence
 from jfed._training import _keys
 from jfed._training._declaration import UPDATE, Round, wrapped
-from jfed._training._summands import protection_of
+from jfed._training._summands import Protection, protection_of
 from jfed.algorithms._declaring import declared, model_of
 from jfed.algorithms._round.round import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised
@@ -319,6 +319,8 @@ def _rescaled(plan: _Plan, summation: Summation) -> Summation:
         total = jax.tree.map(lambda x, offset, gain: x / gain + weight * offset, total, *scales(shared.params))
         return total, state, metrics
 
+    if (differentiable := protection_of(summation).differentiable) is not None:
+        _marks.add(encode, protects=Protection(differentiable=_rescaled(plan, differentiable)))
     return summation._replace(init=lambda message: summation.init(marked(message)), encode=encode, decode=decode)
 
 
