@@ -47,9 +47,6 @@ class Decoder(NamedTuple):
       contraction: whether |C(x) - x|^2 <= (1 - delta) |x|^2 for all x, with a delta above 0.
       linear: whether the sum of payloads is the payload of the sum.
       packed: arrays of `rest` with packed codes or positions, and their layout.
-      rounds: True gives the decoded array the derivative of the identity, and False that of `function`. By default a
-        node rounds if it has integers and no payload. One that also clips gives `(array, rest, *settings) -> array`,
-        what it would decode to without rounding.
     """
 
     name: str
@@ -58,7 +55,6 @@ class Decoder(NamedTuple):
     contraction: bool
     linear: bool
     packed: tuple[tuple[str, Any], ...] = ()
-    rounds: bool | Callable | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,12 +66,16 @@ class Encoded:
       rest: packed codes, positions, scales.
       decoder: restores the array.
       bound: of the error, if one is known; like the decoder, it is not sent.
+      rounds: True gives the decoded array the derivative of the identity, and False that of the decoder. By default a
+        node rounds if it has integers and no payload. One that also clips gives `(array, rest, *settings) -> array`,
+        what it would decode to without rounding.
     """
 
     payload: dict[str, Tree]
     rest: dict[str, jax.Array]
     decoder: Decoder
     bound: Bound | None = None
+    rounds: bool | Callable | None = None
 
     def __getattr__(self, name: str) -> NoReturn:
         if name in ("dtype", "shape", "ndim", "size", "astype", "__jax_array__"):
@@ -100,7 +100,7 @@ def _flatten(node: Encoded) -> tuple[tuple, tuple]:
         return (), (node,)
     if handler is not None and handler.is_link and not handler.only_reads and not _stays_valid(node, handler.name):
         _refuse(handler, node)
-    return (node.payload, node.rest), (node.decoder, node.bound)
+    return (node.payload, node.rest), (node.decoder, node.bound, node.rounds)
 
 
 def _unflatten(static: tuple, children: Any) -> Encoded:

@@ -45,8 +45,8 @@ class _Memory(NamedTuple):
 
 def rounds(node: Encoded) -> bool:
     """Whether a node takes its derivative from the array that it was made of, and not from its decoder."""
-    if node.decoder.rounds is not None:
-        return bool(node.decoder.rounds)
+    if node.rounds is not None:
+        return bool(node.rounds)
     return not node.payload and any(not jnp.issubdtype(x.dtype, jnp.inexact) for x in jax.tree.leaves(node.rest))
 
 
@@ -118,7 +118,7 @@ def restored(node: Encoded, restore: Callable[[Encoded], Tree]) -> Tree:
     if not _is_open(node):
         return restore(_tangents.refused(node, _lost(node.decoder.name)) if rounds(node) else node)
     sent, unrounded, decoder = _as_sent(node), node.rest[_UNROUNDED], node.decoder
-    if not callable(function := decoder.rounds):
+    if not callable(function := node.rounds):
         return _tangents.straight_through(restore(sent), unrounded)
     return _tangents.derived_from(
         restore(sent), lambda *given: function(*given, *decoder.settings), unrounded, sent.rest

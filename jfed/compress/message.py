@@ -168,7 +168,7 @@ def operator(
     all-reduce adds up payloads that are `linear`.
 
     A message of integers without a payload, such as codes with a scale in `rest`, has the derivative of the identity.
-    Any other has that of its decoder, by the floats that it sends. The decoder's field `rounds` overrides this.
+    Any other has that of its decoder, by the floats that it sends. `Encoded(..., rounds=)` overrides this.
 
     In a command, `mine.py:function` stands wherever the name of a compressor may, also for one method, as in
     `ring:uplink=mine.py:function`. Before training, `compare` checks that its message decodes to the shapes of the

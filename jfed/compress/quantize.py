@@ -284,8 +284,8 @@ def _signed_levels(name, levels, statistics, per, omega):
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
         error = omega(_groups.size(x, per))
         decoder = Decoder(name, _signed, settings, error < 1, False, _groups.packed(x, per, width, levels))
-        decoder = decoder._replace(rounds=_within_norm if name == "terngrad" else None)
-        return Encoded({}, coded, decoder, Bound(error, unbiased=True) if math.isfinite(error) else None)
+        bound = Bound(error, unbiased=True) if math.isfinite(error) else None
+        return Encoded({}, coded, decoder, bound, rounds=_within_norm if name == "terngrad" else True)
 
     return _sharded.by_shards(operator(name, encode, draws=True))
 

@@ -113,7 +113,7 @@ def own_rounding(*, scale_in, rounds=None):
         scale = jnp.max(jnp.abs(x)) / 100
         parts = {"payload": {}, "rest": {"codes": jnp.round(x / scale).astype(jnp.int8)}}
         parts[scale_in]["scale"] = scale
-        return compress.Encoded(**parts, decoder=compress.Decoder("own", own_decoder, (), True, False, rounds=rounds))
+        return compress.Encoded(**parts, decoder=compress.Decoder("own", own_decoder, (), True, False), rounds=rounds)
 
     return compress.operator("own", encode)
 
