@@ -53,7 +53,7 @@ KINDS = {
 
 @pytest.mark.parametrize("name", cases("top_k", "random_k", further=sorted(KINDS.keys() - {"top_k", "random_k"})))
 def test_a_traced_fraction_has_the_values_and_bytes_of_the_fixed_one(name):
-    fractions = [0.045, 0.07, 0.3]  # in float32, 0.07 and 0.3 lie above these numbers
+    fractions = [0.045, 0.075, 0.3]  # in float32, the second times 200 lies above a whole number
 
     def results(link):
         return compress.decode(sent(link)), compress.sent_nbytes(sent(link))
