@@ -210,7 +210,8 @@ def relabelled(tree: Tree, mesh: Mesh) -> Tree:
 
 def _concrete(like: Mesh, tree: Tree) -> Mesh:
     """The mesh of a tree's arrays or of the context; several of one shape may have been given."""
-    meshes = [getattr(getattr(x, "sharding", None), "mesh", None) for x in (*jax.tree.leaves(tree), jnp.zeros(()))]
+    arrays = *jax.tree.leaves(tree), programs.zero_here()
+    meshes = [getattr(getattr(x, "sharding", None), "mesh", None) for x in arrays]
     return next((mesh for mesh in meshes if isinstance(mesh, Mesh) and mesh.abstract_mesh == like.abstract_mesh), like)
 
 

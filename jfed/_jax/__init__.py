@@ -7,6 +7,7 @@ programs        traces, evaluates and builds programs
 passes          `inline`, `rewrite` and `propagate`, and the fixed point of a loop
 dataflow        a program without calls as a graph
 equality/       the five ways to compare programs
+transfers       what `jax.transfer_guard` lets pass
 unread          the rule for a program that cannot be read
 
 This package imports only `messages` from the rest of jfed.

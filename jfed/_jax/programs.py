@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
-from jfed._jax import bodies, compatibility
+from jfed._jax import bodies, compatibility, transfers
 
 
 def bound(eqn: Any, values: Sequence) -> list:
@@ -84,9 +84,15 @@ def with_derivative_of_identity(function: Callable[..., jax.Array], x: jax.Array
     return jfed_unchanged(x, *others)
 
 
+def zero_here() -> jax.Array:
+    """A new array, which shows where the operations that are called now go: into a trace, or to which devices."""
+    with transfers.own():
+        return jnp.zeros(())
+
+
 def is_compiling() -> bool:
     """Whether the operations that are called now become part of a program, as under `jax.jit`."""
-    return isinstance(jnp.zeros(()), jax.core.Tracer)
+    return isinstance(zero_here(), jax.core.Tracer)
 
 
 def computed_by(
@@ -102,19 +108,20 @@ def computed_by(
     `always` forbids that, for a `run` that changes more than the speed. It is also called plainly if `unless`
     holds for its program.
     """
-    returned = []
+    returned = []  # without values of the trace, which `jax.checking_leaks` would report
 
     def arrays() -> list[jax.Array]:
-        returned.append(function())
-        return [leaf for leaf in jax.tree.leaves(returned) if isinstance(leaf, jax.core.Tracer)]
+        leaves, structure = jax.tree.flatten(function())
+        if always or all(map(_is_plain, leaves)):
+            returned.append((structure, [None if isinstance(leaf, jax.core.Tracer) else leaf for leaf in leaves]))
+        return [leaf for leaf in leaves if isinstance(leaf, jax.core.Tracer)]
 
     program = jax.make_jaxpr(arrays)()
-    if not always and not all(map(_is_plain, jax.tree.leaves(returned))):
+    if not returned or unless(program):
         return function()
-    if unless(program):
-        return function()
+    structure, others = returned[0]
     computed = iter(run(program))
-    return jax.tree.map(lambda leaf: next(computed) if isinstance(leaf, jax.core.Tracer) else leaf, returned[0])
+    return jax.tree.unflatten(structure, [next(computed) if leaf is None else leaf for leaf in others])
 
 
 def _is_plain(leaf: Any) -> bool:

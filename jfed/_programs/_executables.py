@@ -181,7 +181,7 @@ def _run(executable: Future, structure: Any, constants: list, *leaves: Any) -> T
 def _device_of(shapes: Sequence[jax.ShapeDtypeStruct]) -> jax.Device | None:
     """The device on which a program of these arguments runs, if it is one."""
     chosen = {device for x in shapes if x.sharding is not None for device in x.sharding.device_set}
-    device, *others = chosen or jnp.zeros(()).devices()
+    device, *others = chosen or programs.zero_here().devices()
     return None if others else device
 
 

@@ -10,6 +10,7 @@ Notation: N clients in the population, C in a cohort.
 
 import dataclasses
 import functools
+import inspect
 import math
 import sys
 import traceback
@@ -22,7 +23,9 @@ import numpy as np
 import optax
 
 from jfed import _marks
+from jfed._jax import transfers
 from jfed._training import _keys
+from jfed._user_code import _variables
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Summation, Traffic, Tree
 
 
@@ -70,10 +73,19 @@ class Message(NamedTuple):
     is_sent: Callable[[Tree], bool] = lambda params: True
 
 
-MODEL = Message("the model", down=lambda now: now.measured.down)
+# Unlike lambdas, these two functions are the same objects after pickling.
+def _measured_down(now: Round) -> jax.Array:
+    return now.measured.down
+
+
+def _measured_up(now: Round) -> jax.Array:
+    return now.measured.up
+
+
+MODEL = Message("the model", down=_measured_down)
 """What the server sends in a round; by default the arrays that a client's work is given."""
 
-UPDATE = Message("their updates", up=lambda now: now.measured.up, summed=True)
+UPDATE = Message("their updates", up=_measured_up, summed=True)
 """What passes through the uplink; by default the arrays that the uplink or the summation makes."""
 
 
@@ -244,8 +256,17 @@ def of(algorithm: Algorithm) -> Declaration:
 
 def marked(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
     """Gives a declaration to a method whose `round` jfed has just made."""
+    if type(algorithm) in (Algorithm, Declared):
+        algorithm = Algorithm(*algorithm)._replace(init=_guarded(algorithm.init), round=_guarded(algorithm.round))
     _marks.add(algorithm.round, declaration=declaration)
     return _holding(algorithm, declaration)
+
+
+def _guarded(function: Callable) -> Callable:
+    """A function of jfed that is not compiled makes constants, which `jax.transfer_guard` must not report."""
+    is_plain = inspect.isfunction(function) and _variables.package_of(function) == "jfed"
+    guarded = transfers.only_of_arguments(function) if is_plain else function
+    return function if guarded is function else _marks.in_place_of(function, guarded)
 
 
 def changed(algorithm: Algorithm, **fields: Any) -> Algorithm:

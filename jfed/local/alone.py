@@ -8,9 +8,11 @@ import jax.numpy as jnp
 
 from jfed import _machine, _reverse, _validate
 from jfed._distributed import _varying
+from jfed._jax import transfers
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 
+@transfers.only_of_arguments
 @_varying.named_on_any_types
 def train(
     work: ClientWork,

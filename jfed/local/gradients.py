@@ -86,8 +86,10 @@ def of_loss(loss: Loss) -> Gradient:
                 of_work: dict[str, Any] = {}
                 with _validate.leaf_names("local training", "losses", examples):
                     if objective is not None:
-                        plain = without_terms(loss_once, params, of_work)
+                        trained = [params]
+                        plain = _without_terms(loss_once, trained, of_work)
                         values = objective(plain, shared, params, Batch(examples, least_one, key))
+                        trained.clear()  # the objective may keep the loss beyond this trace
                     elif takes_real:
                         values = loss_once(params, examples, key, real=least_one)
                     else:
@@ -113,11 +115,14 @@ def of_loss(loss: Loss) -> Gradient:
 
 def without_terms(loss: Loss, trained: Tree = None, terms: dict[str, Any] | None = None) -> Loss:
     """The same loss without the terms that it logs; those of its first call with `trained` are put into `terms`."""
+    return _without_terms(loss, [trained], terms)
 
+
+def _without_terms(loss: Loss, trained: list[Tree], terms: dict[str, Any] | None) -> Loss:
     @functools.wraps(loss, updated=())
     def loss_fn(params: Tree, *args: Any, **kwargs: Any) -> Any:
         values, own = _terms.split(loss(params, *args, **kwargs))
-        if terms == {} and params is trained:
+        if terms == {} and any(params is one for one in trained):
             terms.update(own)
         return values
 

@@ -19,7 +19,7 @@ import numpy as np
 from jfed import _offload, _sizes, _validate, mesh, tree
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit, _varying
-from jfed._jax import compatibility
+from jfed._jax import compatibility, transfers
 from jfed._storage import _snapshots
 from jfed._training import _declaration, _needs, _undeclared
 from jfed._training._keys import of_round as keys_of_round
@@ -96,13 +96,13 @@ def scan_rounds(
         raise ValueError("scan_rounds(examples=()): there is nothing to evaluate on; give examples.")
     if metrics is not None:
         metrics = as_now("scan_rounds", metrics, jax.eval_shape(algorithm.params, _offload.as_shapes(state)), examples)
-    program = _program(state, donate)
+    program, first = _program(state, donate), transfers.counter(start)
     state = unshared(state, (population, key, start, examples)) if donate else state
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
         with _sizes.using(_sizes.of_run(population)):
             state, log, evaluation, _ = program(
-                algorithm, sampler, metrics, report, rounds, every, population, state, key, start, examples
+                algorithm, sampler, metrics, report, rounds, every, population, state, key, first, examples
             )
     finally:
         _validate.EXAMPLES.reset(before)
@@ -337,7 +337,17 @@ def iterate(
             try:
                 with _sizes.using(spread):
                     now, metrics, _, end = program(
-                        algorithm, sampler, None, None, stretch, stretch, population, now, key, done, ()
+                        algorithm,
+                        sampler,
+                        None,
+                        None,
+                        stretch,
+                        stretch,
+                        population,
+                        now,
+                        key,
+                        transfers.counter(done),
+                        (),
                     )
             finally:
                 _validate.EXAMPLES.reset(before)

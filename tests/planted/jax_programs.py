@@ -69,8 +69,8 @@ FAULTS = [
     Fault(
         "cpu: an object keeps the values of another trace",
         "jfed/_jax/programs.py",
-        "if not always and not all(map(_is_plain, jax.tree.leaves(returned))):",
-        "if False:",
+        "if always or all(map(_is_plain, leaves)):",
+        "if True:",
         "tests/models/test_flax_images.py -k no_pytree",
     ),
     Fault(
@@ -170,5 +170,19 @@ FAULTS = [
         "user_context(eqn.source_info.traceback,",
         "user_context(None,",
         "tests/programs/test_spellings.py -k mlp",
+    ),
+    Fault(
+        "tools: the guard reports the number of the first round",
+        "jfed/_jax/transfers.py",
+        "jax.device_put(t) if _is_guarded() else t",
+        "t",
+        "tests/test_jax_tools.py",
+    ),
+    Fault(
+        "tools: the guard misses the arrays that a wrapper gets",
+        "jfed/_jax/transfers.py",
+        "if isinstance(x, np.ndarray):",
+        "if False:",
+        "tests/test_jax_tools.py -k transfer_of_the_user",
     ),
 ]

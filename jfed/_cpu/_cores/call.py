@@ -5,7 +5,7 @@ import contextvars
 import functools
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -15,7 +15,7 @@ from jfed import _cpu, _machine, _reverse, _stopwatch, _validate, tree
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
-from jfed._jax import compatibility, programs, unread
+from jfed._jax import compatibility, programs, transfers, unread
 from jfed._programs import _executables
 from jfed._user_code import _purity
 
@@ -51,20 +51,30 @@ def entered(round_fn: Callable) -> Callable:
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
-        before = _is_in_round.set(programs.is_compiling())
-        try:
+        with _in_round():
             if compatibility.checks_types():
                 return _varying.on_each_device("round", functools.partial(reversible, **kwargs), *args)
             return reversible(*args, **kwargs)
-        finally:
-            _is_in_round.reset(before)
 
     # A round that is written for explicit axes leaves it to those within it to change the axes.
     return _explicit.on_given_mesh(_cpu.with_kernels(outermost), as_given=_cpu.with_kernels(reversible))
 
 
+@contextlib.contextmanager
+def _in_round() -> Iterator[None]:
+    """An inner function that named the context variable could not be pickled."""
+    before = _is_in_round.set(programs.is_compiling())
+    try:
+        yield
+    finally:
+        _is_in_round.reset(before)
+
+
 class Jitted:
     """A compiled function; attributes such as `lower` are those that `jax.jit` gives."""
+
+    # `functools.wraps` copies `__dict__` to a wrapper, which must get neither the programs nor the lock.
+    __slots__ = "__dict__", "__weakref__", "_donate", "_jitted", "_lock", "_made_of", "_plans", "_uncut"
 
     def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
@@ -74,11 +84,21 @@ class Jitted:
         self._uncut: set[tuple] = set()
         self._lock = threading.RLock()  # so that threads do not compile the same program at once
         functools.update_wrapper(self, function)
+        self._made_of: tuple = function, donate, inline
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") or name == "_jitted":
             raise AttributeError(name)
         return getattr(self._jitted, name)
+
+    def __getstate__(self) -> tuple[tuple, dict[str, Any]]:
+        """A pickled function keeps its marks, and compiles again."""
+        return self._made_of, vars(self)
+
+    def __setstate__(self, state: tuple[tuple, dict[str, Any]]) -> None:
+        made_of, attributes = state
+        type(self).__init__(self, *made_of)
+        vars(self).update(attributes)
 
     def __copy__(self) -> "Jitted":
         return self
@@ -119,7 +139,7 @@ class Jitted:
         # An array that shares the memory of one of numpy's must not be given up.
         donated = self._donated(args)
         arrays = [x if isinstance(x, jax.Array) else jnp.array(x, copy=i in donated) for i, x in enumerate(leaves)]
-        with jax.default_device(device):
+        with jax.default_device(device), transfers.own():
             return jax.tree.unflatten(results, plan(*arrays))
 
     def prepare(self, *args: Any) -> None:
@@ -132,7 +152,7 @@ class Jitted:
         """The steps of the program, unless it stays whole, and the structure of its results."""
         with _stopwatch.doing("compiling"), _machine.garbage_kept():
             traced = self._jitted.trace(*args)
-            with jax.default_device(device), self._lock:
+            with jax.default_device(device), transfers.own(), self._lock:
                 plan = self._plans.pop((traced.jaxpr, device), None)
                 with _left_whole_on_errors():
                     plan = plan or _cut(traced.jaxpr, jax.tree.leaves(args), self._donated(args))
@@ -157,9 +177,12 @@ class Jitted:
 
 
 class _JittedRound(Jitted):
+    __slots__ = ("_within_round",)
+
     def __init__(self, round_fn: Callable):
         super().__init__(_purity.checked(entered(round_fn)), None, inline=True)
         self._within_round = jax.jit(round_fn, inline=compatibility.INLINE)
+        self._made_of = (round_fn,)
 
     def clear_cache(self) -> None:
         super().clear_cache()
@@ -204,7 +227,7 @@ def _left_whole_on_errors() -> contextlib.AbstractContextManager:
 
 def _cpu_of(leaves: list) -> jax.Device | None:
     """The one CPU device on which a function of these arrays would run now; None if it is traced or on others."""
-    if jax.config.jax_disable_jit or not _validate.is_concrete((leaves, here := jnp.zeros(()))):
+    if jax.config.jax_disable_jit or not _validate.is_concrete((leaves, here := programs.zero_here())):
         return None
     chosen = {device for x in leaves if isinstance(x, jax.Array) and x.committed for device in x.devices()}
     (device, *others) = chosen or here.devices()

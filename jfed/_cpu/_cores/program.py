@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed._cpu._cores.spares import Spares
-from jfed._jax import compatibility
+from jfed._jax import compatibility, transfers
 from jfed._programs import _executables
 from jfed._programs._executables import shape_of
 
@@ -69,7 +69,8 @@ class Program:
 
     def run(self, spares: list[jax.Array], *values: Any) -> list:
         """Returns the results, on any thread."""
-        results, intermediate = self.executable.result()(*values, *spares)
+        with transfers.own():
+            results, intermediate = self.executable.result()(*values, *spares)
         self._spares.wait_for(results)
         self._spares.keep(intermediate)
         return results
