@@ -31,8 +31,12 @@ def exact_after_training(function: _Function) -> _Function:
 
     @functools.wraps(function)
     def exact_fn(*args: Any, **kwargs: Any) -> Tree:
-        if _results and any(id(x) in _results for x in jax.tree.leaves((args, kwargs))):
+        if _holds_result((args, kwargs)):
             return calling(function)(*args, **kwargs)
         return function(*args, **kwargs)
 
     return cast(_Function, exact_fn)
+
+
+def _holds_result(arguments: Tree) -> bool:
+    return bool(_results) and any(id(x) in _results for x in jax.tree.leaves(arguments))

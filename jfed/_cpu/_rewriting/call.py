@@ -52,7 +52,7 @@ def without_slow_ways(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """
 
     def without_slow_ways_fn(*args: Any) -> Tree:
-        if _is_marking.get() or not _xla_cpu.APPLIED or not programs.is_compiling():
+        if is_marking() or not _xla_cpu.APPLIED or not programs.is_compiling():
             return function(*args)
         return programs.computed_by(run, functools.partial(function, *args), unless=_lacks_an_axis)
 

@@ -35,13 +35,18 @@ def on_demand(function: Callable) -> Callable:
         if not isinstance(examples, dict) or _linked.store_of(examples) is not None:
             raise ValueError("batch.indices: the examples must be a dict of arrays, such as {'x': x, 'y': y}.")
         rows = jnp.arange(len(jax.tree.leaves(examples)[0]), dtype=jnp.int32)
-        token = _START.set(client.start)
-        try:
-            return function(shared._replace(examples=examples | {_LEAF: rows}), client, *rest)
-        finally:
-            _START.reset(token)
+        return _called_at_start(function, shared._replace(examples=examples | {_LEAF: rows}), client, *rest)
 
     return called
+
+
+def _called_at_start(function: Callable, shared: Shared, client: Cohort, *rest: Any) -> Tree:
+    """An inner function that named the context variable could not be pickled."""
+    token = _START.set(client.start)
+    try:
+        return function(shared, client, *rest)
+    finally:
+        _START.reset(token)
 
 
 def split(examples: Tree) -> tuple[Tree, jax.Array | None]:

@@ -22,7 +22,7 @@ _UNITS = {
 def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
     """The facts of a cell with one value of each hyperparameter, from what it runs and the shapes of its state."""
     declaration = _declaration.of(parts.algorithm)
-    is_void = declaration.guarantee is _declaration.VOID
+    is_void = declaration.guarantee == _declaration.VOID
     if is_void:
         what, _, fix = (cell.voided or cell.workload.exposes or cell.workload.exposes_clients).partition(". ")
         messages.warn(messages.NoPrivacyGuarantee, f"{cell.label}: {what}, so no epsilon holds", fix)

@@ -38,7 +38,7 @@ class Spending:
     def after(self, moment: Moment) -> dict[str, float]:
         """Adds the rounds of a moment, and returns the column "epsilon" if the run has one."""
         guarantee, sampler = self._guarantee, self._sampler
-        if guarantee is _declaration.VOID:
+        if guarantee == _declaration.VOID:
             return {}
         if self._accounts is not None:
             return {"epsilon": self._of_steps(self._accounts, moment)}

@@ -242,9 +242,13 @@ def subclass(bases: tuple[type, ...], call: Callable | None = None) -> type:
 
 def _unless_masked(kind: Any) -> Callable:
     def call(self: Any, *args: Any, **rest: Any) -> Any:
-        own = [value for value in vars(self).values() if isinstance(value, package("nnx").BatchStat)]
-        if _counted.get() is not None and _has_floats(own):
-            _refuse(self)
+        _refuse_while_counting(self)
         return kind.__call__(self, *args, **rest)
 
     return call
+
+
+def _refuse_while_counting(layer: Any) -> None:
+    own = [value for value in vars(layer).values() if isinstance(value, package("nnx").BatchStat)]
+    if _counted.get() is not None and _has_floats(own):
+        _refuse(layer)

@@ -142,12 +142,17 @@ def layer(function: Callable[Concatenate[Tree, _Others], Any]) -> Callable[Conca
 
     @functools.wraps(function)
     def layer_fn(params: Tree, /, *args: _Others.args, **named: _Others.kwargs) -> Any:
-        if not wanted.value:
-            return function(params, *args, **named)
-        with within(params, names_all=False):
-            return called("", functools.partial(function, params), args, named)
+        return _as_layer(functools.partial(function, params), params, args, named)
 
     return layer_fn
+
+
+def _as_layer(call: Callable, params: Tree, args: tuple, named: dict[str, Any]) -> Any:
+    """An inner function that named the context `wanted` could not be pickled."""
+    if not wanted.value:
+        return call(*args, **named)
+    with within(params, names_all=False):
+        return called("", call, args, named)
 
 
 def statistics(old: Tree, new: Tree) -> None:
