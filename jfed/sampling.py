@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _sizes, _validate, shuffle
+from jfed._programs import _nan
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 _MANY = 2**11  # clients; for fewer, a permutation of all is as fast
@@ -73,7 +74,7 @@ def by_size(cohort_size: int, *, steps: Steps) -> Sampler:
         ids = jnp.where(countable, jnp.searchsorted(last_row, row, side="right"), 0)
         cohort = make_cohort(population, ids, steps=steps, weight=jnp.ones(cohort_size))
         why = "by_size(...): the size of one client decides how often others are drawn"
-        cohort = cohort._replace(weight=jnp.where(countable, cohort.weight, jnp.nan))
+        cohort = cohort._replace(weight=_nan.where(countable, cohort.weight, jnp.nan))
         return _noted(cohort, Drawn(why, _TWICE[1], by_sampler=True))
 
     return sample

@@ -20,7 +20,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed import _xla_cpu
 from jfed._jax import bodies, dataflow, operations, passes, programs
-from jfed._programs import _factors
+from jfed._programs import _factors, _nan
 
 
 @jax.tree_util.register_dataclass
@@ -235,7 +235,7 @@ class Evaluation:
         is_finite = jnp.isfinite(bound)
         arrays = [jnp.where(is_finite, x, 0)[None] for x in (left, right, bound)]
         self.parts[eqn.outvars[0]] = Factors(*arrays, precision=eqn.params["precision"])  # type: ignore[misc]
-        return Sum.of(eqn.outvars[0], jnp.where(is_finite, jnp.ones(1, left.dtype), jnp.nan))
+        return Sum.of(eqn.outvars[0], _nan.where(is_finite, jnp.ones(1, left.dtype), jnp.nan))
 
     def _product(self, eqn: JaxprEqn, operands: list) -> jax.Array | None:
         """The product of an array and a `Sum` over one axis; None for any other."""

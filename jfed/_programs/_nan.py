@@ -1,7 +1,7 @@
 """Finds the operation of a function in which a NaN or an infinity arises, and the line that wrote it.
 
 The traced program runs operation by operation. Each value that is not finite carries its origin, so one that a `where`
-discards is not blamed.
+discards is not blamed. JAX's own search blames every NaN, so jfed writes those that it means by `where`.
 """
 
 import itertools
@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.typing import ArrayLike
 
 from jfed._jax import bodies, operations, programs
 from jfed._user_code import _variables
@@ -25,6 +26,12 @@ Origin = JaxprEqn | str
 class _Value(NamedTuple):
     array: Any
     origin: Origin | None = None  # None if it is finite, or an infinity that the code itself writes, as for a mask
+
+
+def where(condition: ArrayLike, x: ArrayLike, y: ArrayLike) -> jax.Array:
+    """`jnp.where` with the constant NaN as a choice; `jax.debug_nans` reports that only where it is chosen and used."""
+    with jax.debug_nans(False):
+        return jnp.where(condition, x, y)
 
 
 def is_finite(arrays: Tree) -> bool:

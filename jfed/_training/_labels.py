@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import messages
+from jfed._programs import _nan
 from jfed._validate import BATCH, EXAMPLES, is_concrete, takes
 
 PADDING = -1
@@ -140,7 +141,7 @@ def two(where: str, y: Any) -> tuple[jax.Array, Any]:
     missing = unlabelled(value)
     wrong = ~missing & (value != 0) & (value != 1)
     refuse(f"{where}(y)", y, wrong, 2)
-    return jnp.where(wrong, jnp.nan, jnp.where(missing, 0.0, value)), missing
+    return _nan.where(wrong, jnp.nan, jnp.where(missing, 0.0, value)), missing
 
 
 def refuse(what: str, y: Any, wrong: Any, num_classes: int, rows: Any = None) -> None:

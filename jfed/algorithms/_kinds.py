@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, statistics, tree
+from jfed._programs import _nan
 from jfed._training import _keys
 from jfed.availability.stragglers import only
 from jfed.core import Algorithm, ClientWork, Cohort, Traffic, Tree
@@ -104,7 +105,7 @@ def together(metrics: list[dict]) -> dict:
     loss = tree.ratio(jnp.sum(reports * losses, where=present), jnp.sum(reports, where=present))
     kinds = [m["traffic"] for m in metrics]  # a client is of one kind, and 0 in the others
     traffic = Traffic(kinds[0].ids, up=sum(t.up for t in kinds), down=sum(t.down for t in kinds))
-    return {"loss": jnp.where(jnp.any(present), loss, jnp.nan), **total, "traffic": traffic}
+    return {"loss": _nan.where(jnp.any(present), loss, jnp.nan), **total, "traffic": traffic}
 
 
 def check(

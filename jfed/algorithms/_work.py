@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, statistics, tree
+from jfed._programs import _nan
 from jfed._training import _declaration, _optimizer
 from jfed._training._declaration import wrapped
 from jfed._training._influence import OwnNoise, check_examples
@@ -206,7 +207,7 @@ def measured(where: str, work: ClientWork) -> tuple[ClientWork, Callable[[Tree],
         sums = gradient(shared._replace(params=shared.params["model"]), client, params["model"], batch)
         one = unit(params["model"]) * sums.examples
         if _optimizer.state_has(optimizer, params["model"], optax.ApplyIfFiniteState):
-            one = jnp.where(tree.all_finite(sums.gradient), one, jnp.nan)  # a step left out leads nowhere
+            one = _nan.where(tree.all_finite(sums.gradient), one, jnp.nan)  # a step left out leads nowhere
         ahead = jax.tree.map(lambda x: jnp.full_like(x, 1) * one, params["length"])
         return sums._replace(gradient={"model": sums.gradient, "length": ahead})
 

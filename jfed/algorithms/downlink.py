@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, compress, tree
+from jfed._programs import _nan
 from jfed._training import _declaration, _exchanges, _keys, _needs
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import FederatedState
@@ -97,7 +98,7 @@ def compressed_downlink(
         sender = followed(w, state.sender, t, key)
         sender = sender._replace(known=tree.with_running(sender.known, w))
         in_range = cohort.ids < num_clients
-        cohort = cohort._replace(weight=jnp.where(in_range | (cohort.weight == 0), cohort.weight, jnp.nan))
+        cohort = cohort._replace(weight=_nan.where(in_range | (cohort.weight == 0), cohort.weight, jnp.nan))
         model, metrics = algorithm.round(state.model._replace(known=sender.known), cohort, key)
         _validate.no_auction("compressed_downlink", metrics)
         row = jnp.where(cohort.size > 0, cohort.ids, num_clients)

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec as P
 from jfed import _origins, tree
 from jfed import mesh as meshes
 from jfed._distributed import _closures, _explicit, _processes
+from jfed._programs import _nan
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 
 
@@ -94,7 +95,7 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
             start = clients.start - lax.axis_index(axis) * block
             here = (clients.size == 0) | ((start >= 0) & (start + clients.size <= block))
             clients = clients._replace(
-                start=jnp.where(here & (clients.size > 0), start, 0), weight=jnp.where(here, clients.weight, jnp.nan)
+                start=jnp.where(here & (clients.size > 0), start, 0), weight=_nan.where(here, clients.weight, jnp.nan)
             )
             return inner(work, shared, clients)
 

@@ -108,7 +108,8 @@ def ad_psgd(
     def init_fn(params: Tree) -> PairsState:
         models, inner = of_each_peer(params, optimizer, n)
         zeros = jnp.zeros(n, jnp.int32)
-        undrawn = jnp.full(n, jnp.nan, float)  # a second round then needs no program of its own
+        with jax.debug_nans(False):
+            undrawn = jnp.full(n, jnp.nan, float)  # a second round then needs no program of its own
         read = jax.tree.map(jnp.array, models)  # a copy, so that a state may be donated
         return PairsState(models, inner, read, undrawn, zeros, jnp.zeros((), jnp.int32))
 

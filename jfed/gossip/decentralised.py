@@ -18,6 +18,7 @@ import optax
 from jfed import _validate, declare, statistics, tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
+from jfed._programs import _nan
 from jfed._training import _declaration, _keys, _optimizer, _stepping
 from jfed._training._influence import as_trained
 from jfed.clients.cores import by_default
@@ -362,7 +363,7 @@ def consensus_distance(params: Tree, *, average: Callable[[Tree], Tree] | None =
 def training_metrics(clients: Cohort, present: jax.Array, added: dict[str, jax.Array]) -> dict:
     """`"loss"`, `"reports"`, `"dropped"` and `"steps"` of a round, from sums over peers and the peers present [n]."""
     return {
-        "loss": jnp.where(added["examples"] > 0, tree.ratio(added["loss"], added["examples"]), jnp.nan),
+        "loss": _nan.where(added["examples"] > 0, tree.ratio(added["loss"], added["examples"]), jnp.nan),
         "reports": jnp.sum(present, dtype=jnp.int32),
         "dropped": added["dropped"],
         "steps": jnp.sum(jnp.where(present, clients.steps, 0)),

@@ -111,9 +111,10 @@ def without_free_riders(
         cosine = jax.vmap(optax.tree.vdot, (0, None))(rows, last) / jnp.maximum(lengths * before, 1e-30)
         # The distance from the line through the last aggregate, of an update made at least as long as that.
         apart = jnp.maximum(lengths, before) * jnp.sqrt(jnp.maximum(1 - cosine**2, 1e-6))
-        usual, usually_apart, usual_weight = (
-            jnp.nanmedian(jnp.where(weights > 0, x, jnp.nan)) for x in (lengths, apart, weights)
-        )
+        with jax.debug_nans(False):  # NaN stands for an empty slot
+            usual, usually_apart, usual_weight = (
+                jnp.nanmedian(jnp.where(weights > 0, x, jnp.nan)) for x in (lengths, apart, weights)
+            )
         more = weights / usual_weight
         long = lengths > factor * usual * jnp.maximum(more, 1)
         short = lengths * factor < usual * jnp.minimum(more, 1)

@@ -17,6 +17,7 @@ from jax.interpreters import ad
 
 from jfed import messages, tree
 from jfed._jax import compatibility
+from jfed._programs import _nan
 from jfed.core import Shared, Tree
 
 Terms = dict[str, jax.Array]
@@ -165,4 +166,4 @@ def logged(train: Callable[[Shared], _Result], shared: Shared) -> _Result:
 
 def means(terms: Terms) -> dict[str, jax.Array]:
     """The mean of each term over its examples; NaN if there were none."""
-    return {name: jnp.where(count > 0, tree.ratio(total, count), jnp.nan) for name, (total, count) in terms.items()}
+    return {name: _nan.where(count > 0, tree.ratio(total, count), jnp.nan) for name, (total, count) in terms.items()}

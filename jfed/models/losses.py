@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _marks, _origins
+from jfed._programs import _nan
 from jfed._training import _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
@@ -249,7 +250,7 @@ def _score(where: str, logits: jax.Array | _Logits, y: jax.Array) -> tuple[jax.A
     hit = (best == y).astype(jnp.float32)
     # A factor, so that NaN reaches the gradient too; with where() a wrong label would have gradient 0. A hit uses
     # where(): it is 0 or 1, and XLA would turn the product into a where() that loses the NaN.
-    nll, hit = nll * jnp.where(wrong, jnp.nan, 1.0), jnp.where(wrong, jnp.nan, hit)
+    nll, hit = nll * _nan.where(wrong, jnp.nan, 1.0), _nan.where(wrong, jnp.nan, hit)
     return jnp.where(left_out, 0.0, nll), jnp.where(left_out, 0.0, hit), (~left_out).astype(jnp.float32)
 
 

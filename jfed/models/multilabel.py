@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _validate, tree
+from jfed._programs import _nan
 from jfed.core import Tree
 from jfed.models.losses import _loss, _per_example
 from jfed.models.parts import AnyModel
@@ -50,6 +51,6 @@ def _totals(logits: jax.Array, y: jax.Array) -> dict[str, tuple[jax.Array, jax.A
         )
     logits, y = tree.wide(logits).reshape(y.shape), tree.wide(y)
     counts = (y >= 0).astype(logits.dtype)
-    loss = optax.losses.sigmoid_binary_cross_entropy(logits, y) * jnp.where(y > 1, jnp.nan, 1.0)
+    loss = optax.losses.sigmoid_binary_cross_entropy(logits, y) * _nan.where(y > 1, jnp.nan, 1.0)
     each = {"loss": loss, "accuracy": ((logits > 0) == (y > 0.5)).astype(logits.dtype)}
     return {name: (_per_example(jnp.where(y >= 0, x, 0)), _per_example(counts)) for name, x in each.items()}

@@ -82,7 +82,8 @@ def _recur_fwd(cell: Callable, u: jax.Array, w: jax.Array, state: tuple) -> tupl
         after, pull = jax.vjp(cell, u_t, state[0] @ w, state)
         return after, (after[0], state[0], pull)
 
-    h, before, pulls = jax.lax.scan(step, state, u)[1]
+    with jax.disable_jit(False):  # the pullbacks of separate calls could not be stacked
+        h, before, pulls = jax.lax.scan(step, state, u)[1]
     return h, (w, state, before, pulls)
 
 

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _origins, _validate
+from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree
 
@@ -41,7 +42,7 @@ def auc(scores: jax.Array, y: Tree) -> jax.Array:
     zeros, count = jnp.sort(jnp.where(zero, scores, jnp.inf)), jnp.sum(zero)
     below = jnp.searchsorted(zeros, scores) + jnp.minimum(jnp.searchsorted(zeros, scores, side="right"), count)
     found = jnp.mean(below / (2 * count), where=y == 1)
-    return jnp.where(jnp.any(jnp.isnan(scores + y) & ~missing), jnp.nan, found)
+    return _nan.where(jnp.any(jnp.isnan(scores + y) & ~missing), jnp.nan, found)
 
 
 @_origins.recorded
@@ -86,7 +87,7 @@ def marvell(power: float, *, steps: int = 10) -> Callable:
 
     def rule(gradients: jax.Array, y: jax.Array, real: jax.Array, key: jax.Array) -> jax.Array:
         y, missing = _labels.two("marvell", y)
-        gradients = jnp.where(jnp.isnan(y)[:, None], jnp.nan, gradients)
+        gradients = _nan.where(jnp.isnan(y)[:, None], jnp.nan, gradients)
         ones, zeros = real & (y == 1), real & (y == 0) & ~missing
         share = jnp.sum(ones) / jnp.maximum(jnp.sum(real), 1)
         means = [jnp.mean(gradients, 0, where=some[:, None]) for some in (ones, zeros)]

@@ -17,6 +17,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import _origins, _validate, compress, tree
 from jfed._distributed import _explicit
+from jfed._programs import _nan
 from jfed._training import _keys, _labels
 from jfed._validate import takes
 from jfed.compress._scheduled import check_no_schedule
@@ -125,7 +126,7 @@ def cross_entropy(predictions: jax.Array, y: jax.Array) -> jax.Array:
     """The softmax cross-entropy of classes, [B]; labels are as in `models.cross_entropy`."""
     y, missing, wrong = _labels.read("split", y, predictions.shape[-1])
     losses = optax.softmax_cross_entropy_with_integer_labels(tree.wide(predictions), y)
-    return jnp.where(missing, 0.0, losses * jnp.where(wrong, jnp.nan, 1.0))
+    return jnp.where(missing, 0.0, losses * _nan.where(wrong, jnp.nan, 1.0))
 
 
 @_origins.recorded

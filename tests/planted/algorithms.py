@@ -454,7 +454,7 @@ FAULTS = [
     Fault(
         "a model may ignore what FLoRA adds",
         "jfed/algorithms/fine_tuning/_lora_engine.py",
-        "and layout is BY_LAYER",
+        "and layout.map is BY_LAYER.map",
         "and False",
         "tests/algorithms/test_lora_engine.py -k whole_model",
     ),

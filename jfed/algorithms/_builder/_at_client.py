@@ -89,6 +89,8 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
         beginning = client_of(method, shared, client, stream=0)
         first, context = _begin(method, _down.received(shared, client), beginning)
         places = {id(x): place for place, x in enumerate(_inputs(shared, client))}
+        if jax.config.jax_disable_jit:  # a loop or a branch may then return an input for some clients only
+            places = {}
         begun = jax.tree.map(lambda x: _Input(places[id(x)]) if id(x) in places else jnp.asarray(x), (first, context))
         seen = with_loss(shared._replace(params=first, extra=context), shared, client, [])  # it may take a gradient
         if method.after_step is not None:  # the training holds the context

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import tree
+from jfed._programs import _nan
 from jfed.compress._encoded import is_encoded
 from jfed.core import Tree
 
@@ -82,7 +83,7 @@ def _summable(weight: jax.Array) -> jax.Array:
     """Weights as floats; negative ones become NaN, for which the round drops their client."""
     if jnp.result_type(weight) == jnp.bool_:
         return jnp.asarray(weight, float)
-    return jnp.where(weight < -_ROUNDING, jnp.nan, jnp.asarray(weight, float))
+    return _nan.where(weight < -_ROUNDING, jnp.nan, jnp.asarray(weight, float))
 
 
 def averaged(mean: Tree) -> Tree:

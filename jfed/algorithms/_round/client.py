@@ -17,7 +17,7 @@ import optax
 
 from jfed import _machine, _reverse, compress, messages, tree
 from jfed._jax import compatibility
-from jfed._programs import _executables
+from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
 from jfed._training._influence import OwnNoise, as_trained
 from jfed._xla_cpu import computed_once
@@ -162,7 +162,7 @@ class Trained(NamedTuple):
 
     def _loss(self) -> jax.Array:
         total, examples = self.added["trained"]["loss"], self.added["trained"]["examples"]
-        return jnp.where(examples > 0, tree.ratio(total, examples), jnp.nan)
+        return _nan.where(examples > 0, tree.ratio(total, examples), jnp.nan)
 
 
 def first_states(side: ClientSide, params: Tree, shared_with: Callable[[Cohort], Shared]) -> dict:

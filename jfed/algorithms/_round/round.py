@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, messages, tree
+from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
 from jfed.algorithms._round import client
 from jfed.algorithms._round.client import ClientSide, Trained
@@ -143,7 +144,7 @@ def _step(parts: Parts, state: FederatedState, trained: Trained, combined: Combi
         if isinstance(server, WithMetrics):
             server, numbers = server
             may_have_reports = readable.get("reports", 1) > 0
-            metrics["server"] = {name: jnp.where(may_have_reports, x, jnp.nan) for name, x in numbers.items()}
+            metrics["server"] = {name: _nan.where(may_have_reports, x, jnp.nan) for name, x in numbers.items()}
         _check_step(updates, state.params)
         params = optax.apply_updates(state.params, updates)
     except (TypeError, ValueError) as error:

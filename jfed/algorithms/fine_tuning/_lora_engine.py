@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from jfed import _marks, _validate, tree
-from jfed._programs import _dependence
+from jfed._programs import _dependence, _nan
 from jfed._training import _keys
 from jfed._training._declaration import UPDATE, Round, wrapped
 from jfed._training._summands import Protection, protection_of
@@ -197,7 +197,7 @@ def by_rule(
     def round_fn(state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
         if plan.ranks is not None and plan.ranks.ndim:  # a weight of NaN drops and counts a client
             unranked = (cohort.ids >= len(plan.ranks)) & (cohort.weight != 0)
-            cohort = cohort._replace(weight=jnp.where(unranked, jnp.nan, cohort.weight))
+            cohort = cohort._replace(weight=_nan.where(unranked, jnp.nan, cohort.weight))
         after, metrics = counted.round(state, cohort, key)
         if count_missed and not knows_model(state):
             _, missed = sent_down(state, after, cohort)
@@ -247,7 +247,7 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
         if work.by_example:
             is_trained = plan.trained(rank_of(client), sent, optax.tree.ones_like(params))
             shared = training_only(shared, model, is_trained)
-        if plan.rule.adds and plan.ranks is None and layout is BY_LAYER:  # only names suggest that this is LoRA
+        if plan.rule.adds and plan.ranks is None and layout.map is BY_LAYER.map:  # only names suggest that this is LoRA
             _check_added(plan.where, lambda at: gradient(shared._replace(params=sent), client, at, batch), model)
         sums = gradient(shared._replace(params=sent), client, model, batch)
         found = plan.trained(rank_of(client), sent, sums.gradient)  # the compiler leaves out unused gradients

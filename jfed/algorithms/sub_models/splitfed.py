@@ -15,6 +15,7 @@ import optax
 
 from jfed import declare, local, shuffle, tree
 from jfed._distributed import _varying
+from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import UPDATE, Message, Round, wrapped
 from jfed.algorithms._declaring import declared, model_of
@@ -121,7 +122,7 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
         )
         loss, examples = (jnp.sum(jnp.where(weight > 0, x, 0.0)) for x in (carries.loss, carries.examples))
         metrics = {
-            "loss": jnp.where(examples > 0, tree.ratio(loss, examples), jnp.nan),
+            "loss": _nan.where(examples > 0, tree.ratio(loss, examples), jnp.nan),
             "reports": jnp.sum(weight > 0),
             "dropped": jnp.sum(dropped),
             "steps": jnp.sum(clients.steps),

@@ -13,6 +13,7 @@ import torch
 from torch.nn import functional
 
 from jfed import _torch, _validate, messages
+from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.models._from_torch import exporting, graph, initial, lines, probe
 from jfed.models._from_torch.converted import Converted
@@ -71,7 +72,7 @@ class _Criterion:
         y = jnp.where(y.astype(int) == loss.ignore_index, _labels.NO_LABEL, y.astype(int))
         y, left_out, wrong = _labels.read("torch_loss", y, classes)
         y = jnp.where(left_out | wrong, loss.ignore_index, y)
-        spoilt = jnp.where(wrong.reshape(len(y), -1).any(1), jnp.nan, 1.0)
+        spoilt = _nan.where(wrong.reshape(len(y), -1).any(1), jnp.nan, 1.0)
         totals = spoilt * self.of_each(logits, y, summed=True)
         if loss.weight is None and y.ndim == 1 and loss.ignore_index == _labels.NO_LABEL:
             return totals

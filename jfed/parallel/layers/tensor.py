@@ -25,6 +25,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _axis
+from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate
@@ -322,7 +323,7 @@ def embedding(
     # Tokens of other devices go past the end, where lookups give 0 and gradients are dropped; below 0 would wrap.
     found = table.at[jnp.where(here < 0, rows, here)].get(mode="fill", fill_value=0)
     known = (tokens >= 0) & (tokens < n * rows)
-    found = jnp.where(known[..., None], found, jnp.nan)
+    found = _nan.where(known[..., None], found, jnp.nan)
     return layout.total(found.astype(table.dtype if dtype is None else dtype), axis_name)
 
 
@@ -360,4 +361,4 @@ def cross_entropy(logits: jax.Array, labels: jax.Array, axis_name: str | None = 
     at_label = jnp.sum(jnp.where(classes == here[..., None], logits, 0.0), axis=-1)
     exponentials = conjugate.summed(jnp.sum(jnp.exp(logits), axis=-1), axis_name)
     nll = jnp.log(exponentials) - conjugate.summed(at_label, axis_name)
-    return jnp.where(left_out, 0.0, nll * jnp.where(wrong, jnp.nan, 1.0))  # a factor, so that gradients are NaN too
+    return jnp.where(left_out, 0.0, nll * _nan.where(wrong, jnp.nan, 1.0))  # a factor, so that gradients are NaN too

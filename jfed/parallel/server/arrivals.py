@@ -17,6 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate, tree
+from jfed._programs import _nan
 from jfed._training import _clock, _keys
 from jfed.availability import Duration
 from jfed.core import Cohort, Tree
@@ -169,7 +170,7 @@ def recorded(trace: Trace) -> Arrivals:
 
     def next_fn(queue: Tree, sent: jax.Array, seed: jax.Array, t: jax.Array) -> tuple[Tree, Event]:
         event = Event(*tree.take(jax.tree.map(jnp.asarray, events), t))
-        return queue, event._replace(seconds=jnp.where(t < worker.size, event.seconds, jnp.nan))
+        return queue, event._replace(seconds=_nan.where(t < worker.size, event.seconds, jnp.nan))
 
     return Arrivals(init_fn, next_fn)
 

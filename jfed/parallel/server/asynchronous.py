@@ -27,6 +27,7 @@ import optax
 from jfed import _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _varying
+from jfed._programs import _nan
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server import _server
@@ -129,7 +130,7 @@ def asynchronous(
         server = _server.stored(state.server)
         stale = _server.held_by(server, worker)
         value, gradient = gradient_of(stale, examples, seed, worker, state.sent[worker])
-        happens = jnp.where(jnp.isfinite(event.seconds), 1.0, jnp.nan)
+        happens = _nan.where(jnp.isfinite(event.seconds), 1.0, jnp.nan)
         gradient = jax.tree.map(lambda g: g * happens.astype(g.dtype), gradient)
         # As between processes, so that rounding does not depend on how arrivals are computed.
         gradient = jax.lax.optimization_barrier(gradient)

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
+from jfed._programs import _nan
 from jfed.models._from_torch.operations.elementwise import magnitude
 from jfed.models._from_torch.operations.table import operation, operations
 
@@ -123,7 +124,7 @@ def lower_median(x: Array, counts: Array, dim: int | None = None, keepdim: bool 
     place = jnp.take_along_axis(order, jnp.maximum(counts.sum(axis, keepdims=True) - 1, 0) // 2, axis)
     value = jnp.take_along_axis(x, place, axis)
     if jnp.issubdtype(x.dtype, jnp.floating):
-        value = jnp.where((counts & jnp.isnan(x)).any(axis, keepdims=True), jnp.nan, value)
+        value = _nan.where((counts & jnp.isnan(x)).any(axis, keepdims=True), jnp.nan, value)
     if dim is None:  # PyTorch divides its gradient among equal entries
         equal = counts & (x == value)
         spread = jnp.where(equal, x - lax.stop_gradient(x), 0).sum() / jnp.maximum(equal.sum(), 1)
