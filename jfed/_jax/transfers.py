@@ -33,9 +33,9 @@ def only_of_arguments(function: Callable) -> Callable:
         with own():
             return function(*args, **kwargs)
 
-    is_wrapped = getattr(function, "__code__", None) is guarded.__code__
+    is_wrapped = getattr(function, "__code__", None) is guarded.__code__  # type: ignore[attr-defined]
     return function if is_wrapped else guarded
 
 
 def _is_guarded() -> bool:
-    return jax.config.jax_transfer_guard_host_to_device not in (None, "allow")  # type: ignore[attr-defined]
+    return jax.config.jax_transfer_guard_host_to_device not in (None, "allow")

@@ -9,6 +9,7 @@ plain numpy arrays; all others raise an error that names the cure:
 | a masked array, as netCDF readers give | its data, if no entry is masked |
 | an object array or a list of equal rows, as pandas and pickled `.npy` files have | one array |
 | a column of pandas or pyarrow, a tensor, any other object with `__array__` | its array |
+| a traced array of examples | itself; only its shape and dtype are checked |
 
 Notation: N clients, E examples.
 """
@@ -61,7 +62,7 @@ def check_labels(y: Any, num_classes: int) -> None:
 
 def check_labels_of(where: str, y: Any, num_classes: int, number: np.ndarray | None = None) -> None:
     """Checks labels like `check_labels`; errors name `where`, and the rows by `number` [E] if it is given."""
-    y = np.asarray(y)
+    y = on_host(y)
     _validate.at_least_one(where, "num_classes", num_classes, "count the model's logits")
     if not y.ndim or not np.issubdtype(y.dtype, np.integer):
         cure = "y.argmax(-1) of one-hot rows, " if y.ndim > 1 and y.shape[-1] == num_classes else ""
@@ -103,7 +104,8 @@ def numpy_generator(where: str, key: jax.Array) -> np.random.Generator:
         raise ValueError(
             f"{where}(key={key!r}): key must be a single new-style key outside jit; make it with jax.random.key(0)."
         )
-    return np.random.default_rng(np.asarray(jax.random.key_data(key)).ravel())
+    with jax.ensure_compile_time_eval():
+        return np.random.default_rng(np.asarray(jax.random.key_data(key)).ravel())
 
 
 def arrays(where: str, examples: Tree, number: np.ndarray | None = None) -> list[tuple[str, np.ndarray]]:
@@ -119,7 +121,7 @@ def stored(where: str, examples: Tree) -> list[tuple[str, np.ndarray]]:
     out = []
     for path, leaf in jax.tree_util.tree_leaves_with_path(examples):
         name = jax.tree_util.keystr(path) or "examples"
-        array = as_array(f"{where}(examples): leaf {name}", leaf)
+        array = as_array(f"{where}(examples): leaf {name}", leaf) if _validate.is_concrete(leaf) else leaf
         if array.dtype.kind in "OSTUMm":
             raise ValueError(
                 f"{where}(examples): leaf {name} holds {array.dtype}, not numbers; encode it as integers first "
@@ -175,6 +177,7 @@ def rows_like(where: str, tree: Tree, row: Tree, size: int | None = None) -> lis
 
 def sizes(where: str, size: Any, allow_empty: bool) -> np.ndarray:
     """Returns the numbers of rows of all clients, [N] int64; none may be negative, or 0 unless that is allowed."""
+    _validate.has_value(where, "size", size, "Give numbers of Python or numpy; the examples may be traced")
     size = unmasked(f"{where}(size)", as_array(f"{where}(size)", size))
     if size.ndim != 1 or not size.size or not np.issubdtype(size.dtype, np.integer):
         raise ValueError(
@@ -196,7 +199,7 @@ def sizes(where: str, size: Any, allow_empty: bool) -> np.ndarray:
 
 def check_finite(where: str, leaves: list[tuple[str, np.ndarray]], number: np.ndarray | None = None) -> None:
     """Raises a `ValueError` if a floating leaf holds a NaN or an infinity; `number` as in `check_labels_of`."""
-    for name, leaf in leaves:
+    for name, leaf in filter(_validate.is_concrete, leaves):
         # jnp knows bfloat16 and its kin as floating; numpy does not.
         if jnp.issubdtype(leaf.dtype, jnp.inexact) and not (good := np.isfinite(leaf)).all():
             row = _number(np.argmin(good.reshape(len(leaf), -1).all(axis=1)), number)
@@ -212,7 +215,7 @@ def _number(row: Any, number: np.ndarray | None) -> int:
 
 def as_jax(where: str, name: str, leaf: np.ndarray) -> jax.Array:
     """Converts a leaf to a JAX array, or raises an error where JAX would silently wrap or overflow it."""
-    with np.errstate(over="ignore"):  # the check below reports it with the leaf's name
+    with np.errstate(over="ignore"), jax.ensure_compile_time_eval():  # the check below reports it with the leaf's name
         out = jnp.asarray(leaf)
     if out.dtype == leaf.dtype or not leaf.size:
         return out
@@ -254,6 +257,11 @@ def as_array(what: str, values: Any) -> np.ndarray:
             f"{{{array.dtype.names[0]!r}: table[{array.dtype.names[0]!r}], ...}}."
         )
     return array
+
+
+def on_host(leaf: Any) -> Any:
+    """Converts a leaf of examples to numpy, unless it is traced."""
+    return np.asarray(leaf) if _validate.is_concrete(leaf) else leaf
 
 
 def native(array: np.ndarray) -> np.ndarray:

@@ -3,6 +3,7 @@
 A population has one array per leaf with the clients' rows one after another, and two integers per client
 for the position and the number of its rows. It is built once on the host, in numpy; the result holds JAX
 arrays. Mistakes that would later show as a NaN, a silent wrap-around or a wrong mean raise errors here.
+Examples may be traced, as under `jax.grad`, and their values are then not checked; sizes and owners may not.
 
 Notation: N clients, E examples.
 """
@@ -56,7 +57,7 @@ def from_clients(
         raise ValueError("from_clients(clients=[]): there must be a client; pass one tree of arrays for each.")
     row = _checks.row_of("from_clients(clients[0])", clients[0])
     parts = [_checks.rows_like(f"from_clients(clients[{i}])", tree, row) for i, tree in enumerate(clients)]
-    joined = jax.tree.structure(row).unflatten(np.concatenate(same) for same in zip(*parts, strict=True))
+    joined = jax.tree.structure(row).unflatten(map(_joined, zip(*parts, strict=True)))
     return _build("from_clients", joined, [len(leaves[0]) for leaves in parts], allow_empty, num_classes, label)
 
 
@@ -83,6 +84,7 @@ def by_owner(
     """
     leaves = _checks.stored("by_owner", examples)
     rows = _checks.rows_of("by_owner", leaves)
+    _validate.has_value("by_owner", "owner", owner, "Give numbers of Python or numpy; the examples may be traced")
     owner = _checks.as_array("by_owner(owner)", owner)
     if owner.shape != (rows,) or not np.issubdtype(owner.dtype, np.integer):
         raise ValueError(
@@ -128,6 +130,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     >>> print(train.size, test.size)
     [8 1] [2 0]
     """
+    _validate.has_value("split", "fraction", fraction, "Give a number, and split once for each fraction")
     if not 0 < fraction < 1:
         raise ValueError(
             f"split(fraction={fraction}): fraction must lie in (0, 1); it is the share to train on, 0.9 is usual."
@@ -145,7 +148,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     to_train[shuffled] = place < kept[who]
 
     def part(mask: np.ndarray, sizes: np.ndarray) -> Population:
-        examples = jax.tree.map(lambda x: np.asarray(x)[rows[mask]], population.examples)
+        examples = jax.tree.map(lambda x: _checks.on_host(x)[rows[mask]], population.examples)
         return _build("split", examples, sizes, True)
 
     return part(to_train, kept), part(~to_train, size - kept)
@@ -161,9 +164,9 @@ def client(population: Population, i: int) -> Tree:
     n = population.size.shape[0]
     if not 0 <= i < n:
         raise ValueError(f"client(i={i}): i must lie in [0, {n}); the population has {n} clients.")
-    first = int(population.start[i])
+    first, size = (int(np.asarray(x)[i]) for x in (population.start, population.size))
     # Slicing a JAX array would compile again for every size.
-    return jax.tree.map(lambda x: np.asarray(x)[first : first + int(population.size[i])], population.examples)
+    return jax.tree.map(lambda x: _checks.on_host(x)[first : first + size], population.examples)
 
 
 def owner(population: Population) -> np.ndarray:
@@ -234,7 +237,8 @@ def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -
     """
     _validate.at_least_one("few_of_each", "each", each, "10 of each class are few")
     y = np.asarray(examples[label])
-    order = np.asarray(jax.random.permutation(key, len(y)))
+    with jax.ensure_compile_time_eval():
+        order = np.asarray(jax.random.permutation(key, len(y)))
     classes = np.unique(y[~_labels.unlabelled(y)])
     rows = [order[y[order] == one][:each] for one in classes]
     if short := [i for i, found in enumerate(rows) if len(found) < each]:
@@ -242,7 +246,11 @@ def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -
             f"few_of_each(each={each}): class {classes[short[0]]} has {len(rows[short[0]])} examples; "
             "ask for at most that many, or leave the class out."
         )
-    return {name: np.asarray(values)[np.concatenate(rows)] for name, values in examples.items()}
+    return {name: _checks.on_host(values)[np.concatenate(rows)] for name, values in examples.items()}
+
+
+def _joined(leaves: Sequence[Any]) -> Any:
+    return np.concatenate(leaves) if _validate.is_concrete(leaves) else jnp.concatenate(leaves)
 
 
 def _build(
@@ -267,4 +275,5 @@ def _build(
         _checks.check_labels_of(where, y, num_classes, number)
     start = np.cumsum(size) - size
     on_device = jax.tree.structure(examples).unflatten(_checks.as_jax(where, name, leaf) for name, leaf in leaves)
-    return Population(on_device, jnp.asarray(start.astype(np.int32)), jnp.asarray(size.astype(np.int32)))
+    with jax.ensure_compile_time_eval():
+        return Population(on_device, jnp.asarray(start.astype(np.int32)), jnp.asarray(size.astype(np.int32)))
