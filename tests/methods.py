@@ -181,7 +181,8 @@ def some_labels(work, **options):
     """Clients without a label for half of their examples."""
     probes = jax.random.normal(jax.random.key(12), (3, problem.FEATURES))
     options |= {"logits": problem.logits, "augment": lambda key, x: 1.1 * x, "probes": probes, "every": 2}
-    return fedmatch(half_labelled(work), num_clients=12, apart=0.1, confidence=0.3, agreement=1.0, **options)
+    options = {"apart": 0.1, "confidence": 0.3, "agreement": 1.0} | options
+    return fedmatch(half_labelled(work), num_clients=12, **options)
 
 
 def without_labels(work, **options):

@@ -62,6 +62,7 @@ def fetchsgd(
       **options: of `federated`, except `uplink`, `server` and `aggregator`.
     """
     sketch = over_tree(count_sketch(rows, columns, seed=seed))
+    _validate.has_value("fetchsgd", "fraction", fraction, "Give a number, such as 0.01")
     server = fetch_sgd(sketch, learning_rate=learning_rate, fraction=fraction, momentum=momentum)
     if callable(server_decay):
         server = optax.chain(server, local.scale_by_round(server_decay))

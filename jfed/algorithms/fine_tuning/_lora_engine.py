@@ -64,7 +64,7 @@ class _Plan(NamedTuple):
         if self.ranks is None:
             return None
         given = tree.take(jnp.asarray(self.ranks, jnp.int32).reshape(-1), ids)
-        return given if self.keep == 1 else given - pruned
+        return given - pruned if _is_not(self.keep, 1) else given
 
     def trained(self, rank: jax.Array | None, params: Tree, *trees: Tree) -> Tree:
         """What a client of this rank trains of the last tree, with 0 in its other columns."""
@@ -161,7 +161,7 @@ def by_rule(
         options,
         server=optax.GradientTransformationExtraArgs(missed_at_first, update_fn),
         message=message_of,
-        memory=None if plan.keep == 1 else lambda params: jnp.zeros((), jnp.int32),  # columns pruned so far
+        memory=(lambda params: jnp.zeros((), jnp.int32)) if _is_not(plan.keep, 1) else None,  # columns pruned so far
         decode=decode,
         needs_mean=True,  # the server needs the mean over the clients that report
     )
@@ -226,6 +226,11 @@ def _with_ranks(where: str, ranks: np.ndarray, rule: Rule, options: dict[str, An
     return ranks, by_part(where, options, "change")
 
 
+def _is_not(value: float, off: float) -> bool:
+    """Whether a hyperparameter is traced, or differs from the value that turns its term off."""
+    return not _validate.is_concrete(value) or value != off
+
+
 def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
     """The work of a client, which keeps its change; with ranks `{"change", "rank"}`, and how many it has pruned."""
     layout = plan.layout
@@ -251,7 +256,7 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
             _check_added(plan.where, lambda at: gradient(shared._replace(params=sent), client, at, batch), model)
         sums = gradient(shared._replace(params=sent), client, model, batch)
         found = plan.trained(rank_of(client), sent, sums.gradient)  # the compiler leaves out unused gradients
-        if plan.strength:
+        if _is_not(plan.strength, 0):
             pruning = jax.grad(lambda params: plan.strength * tail(client, params))(params)
             found = jax.tree.map(lambda g, p: g + (sums.examples * p).astype(g.dtype), found, pruning)
         return sums._replace(gradient=found)
@@ -263,10 +268,10 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
 
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
         (change, added), rank = training.finish(shared, client, carry), rank_of(client)
-        if plan.keep < 1:
+        if _is_not(plan.keep, 1):
             rank = jnp.where(tail(client, carry.params) < tail(client, shared.params), shorter(client), rank)
         message = {"change": plan.trained(rank, change), "rank": rank.astype(jnp.float32)}
-        return message if plan.keep == 1 else (message, client.state + rank_of(client) - rank), added
+        return (message, client.state + rank_of(client) - rank) if _is_not(plan.keep, 1) else message, added
 
     return training if plan.ranks is None else training._replace(finish=finish_fn)
 

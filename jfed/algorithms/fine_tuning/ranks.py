@@ -59,7 +59,7 @@ def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: floa
     """
     _validate.within("hetlora", "keep", keep, 1e-9, 1.0, "the paper takes 0.99, and 1.0 prunes nothing")
     _validate.at_least_zero("hetlora", "strength", strength, "it weighs the norm of the columns to prune")
-    if keep == 1 and strength:
+    if _validate.is_concrete((keep, strength)) and keep == 1 and strength:
         raise ValueError(f"hetlora(strength={strength}): with keep=1.0 there is no column to prune; give keep=0.99.")
 
     method = by_rule("hetlora", work, ranks, HETLORA, options, pruning=(keep, strength))

@@ -20,6 +20,7 @@ _LETTERS = "abcde"  # HeteroFL's levels, each half as wide as the one before
 
 def levels(where: str, rates: Rates) -> list[float]:
     """Reads the argument `rates` of a method; a level that is twice as common is there twice."""
+    _validate.has_value(where, "rates", rates, "Give numbers, and make one method for each choice")
     try:
         if isinstance(rates, str):
             found = [rate for word in rates.split("-") for rate in _of_word(word)]

@@ -122,6 +122,7 @@ def alexnet(
         if len(sizes) != len(original) or not all(_validate.is_whole(size, 1) for size in sizes):
             raise ValueError(f"alexnet({name}={sizes}): give whole numbers of at least 1, such as {original}.")
     _validate.at_least_one("alexnet", "num_classes", num_classes, "it is the number of labels")
+    _validate.has_value("alexnet", "width", width, "Give a number, such as 0.25")
     _validate.positive("alexnet", "width", width, "1 is the original, 0.0625 trains on a CPU")
     convolve = _xla_convolution if convolution is None else convolution
     if not callable(convolve):

@@ -93,6 +93,7 @@ def mixture_of_experts(
     _validate.at_least_one(where, "top", top, "1 and 2 are usual")
     if top > num_experts:
         raise ValueError(f"{where}(top={top}): there are {num_experts} experts to choose; take at most as many.")
+    _validate.has_value(where, "capacity_factor", capacity_factor, "Give a number, such as 1.25")
     _validate.positive(where, "capacity_factor", capacity_factor, "a good start is 1.25")
     _validate.at_least_zero(where, "balance", balance, "a good start is 0.01, and 0 leaves the loss out")
     _validate.at_least_one(where, "groups", groups, "1 counts capacity over whole examples")

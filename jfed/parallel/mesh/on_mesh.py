@@ -166,7 +166,8 @@ def on_mesh(
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     all_reduce = _workers.all_reduce_of(where, all_reduce)
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked, gather_once=gather_once)
-    if np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu":
+    _validate.has_value(where, "memory", memory, "Give a number of bytes, by which the stages are cut")
+    if _validate.is_concrete(fill) and (np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu"):
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
     table = _placement.table(where, mesh, schedule, microbatches)
     if not hasattr(model, "functions"):

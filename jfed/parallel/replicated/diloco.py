@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import compress, tree
+from jfed import _validate, compress, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -152,6 +152,7 @@ def sparseloco(
     Returns:
       An `Algorithm` whose round takes H local steps on a batch, and one outer step.
     """
+    _validate.has_value("sparseloco", "fraction", fraction, "Give a number, such as 1 / 32")
     sparse = optax.chain(compress.top_k(fraction, block=(64, 64)), compress.bin_means(2))
     return diloco(loss, outer=optax.sgd(outer_rate), uplink=compress.error_feedback(sparse, decay=decay), **options)
 
