@@ -96,6 +96,7 @@ def dnc(byzantine: int, *, coordinates: float = 0.2, iterations: int = 5) -> opt
     2.0
     """
     _validate.whole_number("dnc", "byzantine", byzantine, _BYZANTINE)
+    _validate.has_value("dnc", "coordinates", coordinates, "Give a number, such as 0.2")
     _validate.positive("dnc", "coordinates", coordinates, "0.2 is FLPoison's")
     _validate.within("dnc", "coordinates", coordinates, 0, 1, "it is a share, such as 0.2")
     _validate.at_least_one("dnc", "iterations", iterations, "5 is FLPoison's")

@@ -46,7 +46,7 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     graph.check_rows("d2", topology)
     graph.check_static("d2", topology)
     graph.check_symmetric("d2", topology)
-    smallest = measures.smallest_eigenvalue(topology)
+    smallest = 0.0 if graph.is_traced(topology) else measures.smallest_eigenvalue(topology)
     if smallest <= -1 / 3 + graph.TOLERANCE:
         raise ValueError(
             f"d2(topology={topology.name!r}): its smallest eigenvalue is {smallest:.4g} and must be above -1/3; "

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, statistics, tree
+from jfed import _reverse, _validate, declare, statistics, tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._programs import _nan
@@ -357,7 +357,8 @@ def consensus_distance(params: Tree, *, average: Callable[[Tree], Tree] | None =
     def squared(x: jax.Array, mean: jax.Array) -> jax.Array:
         return jnp.sum(jnp.square(x - mean[None]), dtype=tree.wide_dtype(x))
 
-    return jnp.sqrt(sum(jax.tree.leaves(jax.tree.map(squared, params, means))) / n)
+    mean_square = sum(jax.tree.leaves(jax.tree.map(squared, params, means))) / n
+    return _reverse.calling(jnp.sqrt)(mean_square)  # whose derivative is 0 if all peers agree
 
 
 def training_metrics(clients: Cohort, present: jax.Array, added: dict[str, jax.Array]) -> dict:

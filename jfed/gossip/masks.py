@@ -15,7 +15,9 @@ neighbours it can compute the other; in general, a model is revealed if all othe
 Notation: n peers, S slots, D parameters of a model, i a receiver, j and k its neighbours.
 """
 
+import functools
 import math
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -40,6 +42,7 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
       * A peer that misses a message, because a neighbour is absent or the message was lost, cannot remove the masks,
         and keeps its model in that round.
       * On a mesh, `mixing` permutes the same arrays as without masks, in uint32.
+      * Derivatives pass straight through the rounding and the masks.
 
     With S neighbours, each message needs S - 1 masks, so a peer draws S (S - 1) D numbers a round. Do not use it with
     epidemic methods: only some of the possible neighbours send, so messages are always missing.
@@ -71,9 +74,8 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
                 raise ValueError("masked: this method sends codes or changes, and masks are for models; take another.")
 
             def weighted_sum(models: jax.Array) -> jax.Array:
-                received = _received(mixer, weights.round, models, key, bound, scale)
-                total = sum(received, jnp.zeros(models.shape, jnp.uint32))
-                return lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
+                floats = models, _weights(topology, weights.round), 1.0 * bound, scale
+                return _unmasked_sum(mixer, *floats, weights.round, key)
 
             neighbours = _axis.joined(weighted_sum, _floats(own), lead=1)
             complete = jnp.all(weights.came | (senders(topology, weights.round) == me[None]), axis=0)
@@ -101,14 +103,16 @@ def masked_messages(
     scale = _scale("masked_messages", bound)
     _check("masked_messages", topology)
     models = jnp.concatenate([x.reshape(x.shape[0], -1) for x in jax.tree.leaves(_floats(params))], axis=1)
-    return jnp.stack(_received(mix.sparse()(topology), jnp.asarray(round), models, key, bound, scale))
+    weight = _weights(topology, jnp.asarray(round))
+    return jnp.stack(_received(mix.sparse()(topology), models, weight, bound, scale, jnp.asarray(round), key))
 
 
 def _check(where: str, topology: graph.Topology) -> None:
     graph.check_rows(where, topology)
     rounds, _, n = topology.source.shape
+    counts = np.ones(topology.source.shape, bool) if graph.is_traced(topology) else topology.weight > 0
     for t, i in np.ndindex(rounds, n):
-        neighbours = set(topology.source[t, :, i][topology.weight[t, :, i] > 0].tolist()) - {i}
+        neighbours = set(topology.source[t, :, i][counts[t, :, i]].tolist()) - {i}
         if len(neighbours) == 1:
             when = f" in round {t}" if rounds > 1 else ""
             raise ValueError(
@@ -117,16 +121,45 @@ def _check(where: str, topology: graph.Topology) -> None:
             )
 
 
+def _weights(topology: graph.Topology, round: jax.Array) -> jax.Array:
+    return jnp.asarray(topology.weight)[round % graph.period(topology)]
+
+
+@functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _unmasked_sum(
+    mixer: mix.Mixer, models: jax.Array, weight: jax.Array, bound: float, scale: float, round: jax.Array, key: jax.Array
+) -> jax.Array:
+    """The weighted sum of the models that each peer receives, [n, D]; `weight` is [S, n]."""
+    received = _received(mixer, models, weight, bound, scale, round, key)
+    total = sum(received, jnp.zeros(models.shape, jnp.uint32))
+    return lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
+
+
+@_unmasked_sum.defjvp
+def _derivative_of_plain_sum(mixer: mix.Mixer, primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
+    *floats, _, round, _ = primals
+
+    def plain(models: jax.Array, weight: jax.Array, bound: jax.Array) -> jax.Array:
+        sent = _within(models, bound)
+        terms = (share[:, None] * mixer.receive(sent, slot, round) for slot, share in enumerate(weight))
+        return sum(terms, jnp.zeros_like(models))
+
+    return _unmasked_sum(mixer, *primals), jax.jvp(plain, tuple(floats), tangents[:3])[1]
+
+
+def _within(models: jax.Array, bound: Any) -> jax.Array:
+    return jnp.clip(jnp.nan_to_num(models, posinf=bound, neginf=-bound), -bound, bound)
+
+
 def _received(
-    mixer: mix.Mixer, round: jax.Array, models: jax.Array, key: jax.Array, bound: float, scale: float
+    mixer: mix.Mixer, models: jax.Array, weight: jax.Array, bound: float, scale: float, round: jax.Array, key: jax.Array
 ) -> list[jax.Array]:
     """Masks and sends models [n, D]; returns the messages of each slot, [n, D] uint32, 0 where there is no sender."""
     source = senders(mixer.topology, round)
     slots, n = source.shape
-    weight = jnp.asarray(mixer.topology.weight)[round % graph.period(mixer.topology)]
     me = jnp.arange(n, dtype=jnp.int32)
     receives = source != me[None]
-    models = jnp.clip(jnp.nan_to_num(models, posinf=bound, neginf=-bound), -bound, bound)
+    models = _within(models, bound)
 
     def of_slot(slot: int) -> jax.Array:
         # A peer without a receiver has zeros, since a mesh may send its row as padding.
@@ -155,9 +188,12 @@ def _mask(key: jax.Array, receiver: jax.Array, pair: jax.Array, d: int) -> jax.A
     return jax.random.bits(jax.random.fold_in(jax.random.fold_in(words, receiver), pair), (d,), jnp.uint32)
 
 
-def _scale(where: str, bound: float) -> float:
+def _scale(where: str, bound: float) -> Any:
     """The factor to fixed-point numbers, a power of two: weighted means stay below 2^30, half of the range."""
     _validate.within(where, "bound", bound, 1e-18, 1e18, "it is the largest size of a number in a model")
+    if not _validate.is_concrete(bound):
+        fraction, exponent = jnp.frexp(lax.stop_gradient(jnp.asarray(bound, float)))
+        return jnp.ldexp(1.0, 30 - exponent + (fraction == 0.5))
     return 2.0 ** (30 - math.ceil(math.log2(bound)))
 
 

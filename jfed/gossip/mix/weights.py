@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import compress
+from jfed._jax import programs
 from jfed.core import Tree
 from jfed.gossip.topology.graph import TOLERANCE, Topology, peers, period
 from jfed.tree import nbytes, total
@@ -139,7 +140,10 @@ heard_by_all = received_by_all
 
 
 def _total(own: jax.Array, heard: jax.Array) -> jax.Array:
-    whole = own + jnp.sum(heard, 0)
+    return programs.with_derivative_of_identity(_rounded_to_one, own + jnp.sum(heard, 0))
+
+
+def _rounded_to_one(whole: jax.Array) -> jax.Array:
     return jnp.where(jnp.abs(whole - 1) < TOLERANCE, 1.0, whole)
 
 

@@ -10,6 +10,9 @@ is ignored. `metropolis` makes rows and columns add up to 1, and needs an undire
 of the two is possible in general: rows (`uniform`), with which all peers agree on one model, but not on the mean; or
 columns (`push`), which keep the sum, so that push-sum finds the mean.
 
+Weights may be traced, as under `jax.grad`, if the edges are not: in `lazy`, and as the result of the function `weights`
+of any graph. They are then not checked.
+
 Notation: n peers, d_i the neighbours of peer i, P rounds until the sequence repeats, S slots of a round, W mixing
 matrix.
 """
@@ -17,6 +20,8 @@ matrix.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
@@ -57,6 +62,11 @@ def period(topology: Topology) -> int:
     return topology.own.shape[0]
 
 
+def is_traced(topology: Topology) -> bool:
+    """Whether its weights have no values yet."""
+    return not _validate.is_concrete(topology)
+
+
 def matrices(topology: Topology) -> np.ndarray:
     """The mixing matrices, [P, n, n] float64; entry [t, i, j] is the weight that i gives to the model of j.
 
@@ -65,8 +75,11 @@ def matrices(topology: Topology) -> np.ndarray:
      [0.25 0.75]]
     """
     rounds, n = topology.own.shape
-    dense = topology.own[:, :, None] * np.eye(n)
-    np.add.at(dense, (np.arange(rounds)[:, None, None], np.arange(n), topology.source), topology.weight)
+    dense = topology.own[:, :, None] * np.eye(n)[None]
+    places = np.arange(rounds)[:, None, None], np.arange(n), topology.source
+    if is_traced(topology):
+        return jnp.asarray(dense).at[places].add(topology.weight)  # type: ignore[return-value]
+    np.add.at(dense, places, topology.weight)
     return dense
 
 
@@ -76,6 +89,8 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
     `matrix` is [n, n] or [P, n, n]; rows or columns must add up to 1, within 1e-6. For large graphs with few edges,
     give a sparse array of scipy, or a list of P.
     """
+    cure = "Its zeros say which edges exist, so give these apart: from_graph(heard, weights=lambda heard: matrix)"
+    _validate.has_value("from_matrix", "matrix", matrix, cure)
     if hasattr(matrix, "tocoo"):
         rounds = [matrix]
     elif isinstance(matrix, list | tuple) and all(hasattr(one, "tocoo") for one in matrix):
@@ -129,17 +144,28 @@ def of_slots(
     `own` is [P, n]. `source` and `weight` have an array [S_t, n] for each round, as in `Topology`; weights are
     broadcast, and ignored where a peer receives from none.
     """
-    own = np.asarray(own, np.float64)
+    xp: Any = np if _validate.is_concrete((own, weight)) else jnp
+    own = xp.asarray(own, float)
     rounds, n = own.shape
     slots = max(len(one) for one in source)
     sources = np.broadcast_to(np.arange(n, dtype=np.int32), (rounds, slots, n)).copy()
-    weights = np.zeros((rounds, slots, n))
+    weights = []
     for t in range(rounds):
         count = len(source[t])
+        used = np.zeros((0, n))
         if count:
             sources[t, :count] = source[t]
-            weights[t, :count] = np.where(sources[t, :count] == np.arange(n), 0.0, weight[t])
-    return Topology(name, own, sources, weights)
+            used = xp.where(sources[t, :count] == np.arange(n), 0.0, weight[t])
+        weights.append(xp.concatenate([used, np.zeros((slots - count, n))]))
+    return Topology(name, own, sources, xp.stack(weights))
+
+
+def of_weights(name: str, source: np.ndarray, matrix: np.ndarray | jax.Array) -> Topology:
+    """A topology from the slots of a graph, [S, n], with the entries of a mixing matrix [n, n] at its edges."""
+    me = np.arange(source.shape[1])
+    if matrix.shape != (me.size, me.size):
+        raise ValueError(f"weights(heard): it returns the shape {matrix.shape}; return [{me.size}, {me.size}].")
+    return of_slots(name, matrix[me, me][None], [source], [matrix[me[None], source]])
 
 
 def permutations_of(heard: np.ndarray) -> np.ndarray:
@@ -306,16 +332,24 @@ def check(where: str, topology: Topology) -> None:
         )
 
 
+def can_be_checked(where: str, topology: Topology) -> bool:
+    """Checks the type of a topology, and returns whether its weights have values."""
+    check(where, topology)
+    return not is_traced(topology)
+
+
 def check_rows(where: str, topology: Topology) -> None:
     """Raises an error unless every row adds up to 1, so that a peer's new model is a weighted mean."""
-    check(where, topology)
+    if not can_be_checked(where, topology):
+        return
     sums = topology.own + topology.weight.sum(1)
     _check_sums(where, topology, "row", sums, "push_sum, which only needs columns")
 
 
 def check_columns(where: str, topology: Topology) -> None:
     """Raises an error unless every column adds up to 1, so that a peer divides exactly its own model."""
-    check(where, topology)
+    if not can_be_checked(where, topology):
+        return
     sums = topology.own.copy()
     for t, slots in enumerate(topology.source):
         np.add.at(sums[t], slots, topology.weight[t])
@@ -324,7 +358,8 @@ def check_columns(where: str, topology: Topology) -> None:
 
 def check_keeps(where: str, topology: Topology) -> None:
     """Raises an error if a peer gives its own model no weight."""
-    check(where, topology)
+    if not can_be_checked(where, topology):
+        return
     bad = np.argwhere(topology.own <= 0)
     if bad.size:
         t, i = bad[0]
@@ -336,7 +371,8 @@ def check_keeps(where: str, topology: Topology) -> None:
 
 def check_symmetric(where: str, topology: Topology) -> None:
     """Raises an error unless all mixing matrices are symmetric."""
-    check(where, topology)
+    if not can_be_checked(where, topology):
+        return
     n = peers(topology)
     t, s, i = np.nonzero(topology.source != np.arange(n))
     j, weight = topology.source[t, s, i].astype(np.int64), topology.weight[t, s, i]

@@ -26,6 +26,8 @@ from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, unifor
 Weights = Callable[[np.ndarray], np.ndarray]
 """`adjacency [n, n] bool -> W [n, n] float64`; entry [i, j] tells whether i receives from j."""
 
+_ONE_GRAPH = "Give a number, and make one graph for each value"
+
 ATTEMPTS = 100
 """The number of graphs drawn before the search for a connected one ends in an error."""
 
@@ -34,14 +36,18 @@ def from_graph(heard: Any, *, weights: Weights = metropolis, name: str = "graph"
     """A topology from the adjacency matrix of any graph.
 
     `heard`, [n, n] of 0 and 1, is 1 at [i, j] if i receives from j; the diagonal is ignored. For large graphs with few
-    edges, give a sparse array of scipy.
+    edges, give a sparse array of scipy. `weights` returns the mixing matrix for it, which may be traced.
 
     >>> print(from_graph([[0, 1, 1], [1, 0, 1], [1, 1, 0]]).own)
     [[0.33333333 0.33333333 0.33333333]]
     """
     if hasattr(heard, "tocoo") and heard.shape[0] == heard.shape[1] and np.isin(heard.tocoo().data, (0, 1)).all():
         return _of_edges(name, heard.shape[0], *heard.nonzero(), weights)
-    return graph.from_matrix(weights(graph.adjacency("from_graph", heard)), name=name)
+    linked = graph.adjacency("from_graph", heard)
+    matrix = weights(linked)
+    if not _validate.is_concrete(matrix):
+        return graph.of_weights(name, graph.permutations_of(linked), matrix)
+    return graph.from_matrix(matrix, name=name)
 
 
 def ring(n: int, *, weights: Weights = metropolis) -> Topology:
@@ -188,6 +194,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int, weights: Weights = met
     (1, 4, 6)
     """
     _whole("erdos_renyi", n=n)
+    _validate.has_value("erdos_renyi", "probability", probability, _ONE_GRAPH)
     _validate.within("erdos_renyi", "probability", probability, 0, 1, "a good start is 2 ln(n) / n")
 
     def draw(rng: np.random.Generator) -> np.ndarray:
@@ -239,6 +246,7 @@ def small_world(n: int, neighbours: int, rewire: float, *, seed: int, weights: W
     4
     """
     _whole("small_world", n=n, neighbours=neighbours)
+    _validate.has_value("small_world", "rewire", rewire, _ONE_GRAPH)
     _validate.within("small_world", "rewire", rewire, 0, 1, "a good start is 0.1")
     if neighbours >= n or neighbours % 2:
         raise ValueError(f"small_world(n={n}, neighbours={neighbours}): neighbours must be even and below n; try 4.")
@@ -278,6 +286,7 @@ def geometric_positions(n: int, radius: float, *, seed: int) -> np.ndarray:
      [0.04 0.02]]
     """
     _whole("geometric", n=n)
+    _validate.has_value("geometric", "radius", radius, _ONE_GRAPH)
     _validate.positive("geometric", "radius", radius, "a good start is 0.3")
     given, enough = f"geometric(n={n}, radius={radius})", np.sqrt(2 * np.log(n) / (np.pi * n))
     return _connected(
@@ -329,8 +338,8 @@ def _of_sources(where: str, name: str, sources: Sequence[np.ndarray], weights: W
         return graph.by_degree(name, source, weights)
     adjacent = np.zeros((n, n), bool)
     adjacent[np.arange(n), source] = True
-    w = np.asarray(weights(adjacent), np.float64)
-    topology = graph.of_slots(name, np.diag(w)[None], [source], [w[np.arange(n), source]])
+    w = weights(adjacent)
+    topology = graph.of_weights(name, source, np.asarray(w, np.float64) if _validate.is_concrete(w) else w)
     try:
         graph.check_columns(where, topology)
     except ValueError:

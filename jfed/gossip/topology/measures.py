@@ -37,6 +37,7 @@ def spectral_gap(topology: Topology) -> float:
     >>> print(round(spectral_gap(topology.hypercube(8)), 6), spectral_gap(topology.one_peer_exponential(8)))
     0.5 1.0
     """
+    _check_values("spectral_gap", topology)
     if peers(topology) == 1:
         return 1.0
     if period(topology) > 1:
@@ -66,6 +67,7 @@ def contraction(topology: Topology) -> float:
     >>> print(round(contraction(topology.ring(3)), 6), round(contraction(topology.ring(4)), 6))
     0.0 0.333333
     """
+    _check_values("contraction", topology)
     graph.check_rows("contraction", topology)
     if peers(topology) > LARGE:
         return _contraction_by_edges(topology)
@@ -92,6 +94,7 @@ def mixing_time(topology: Topology, epsilon: float = 1e-3) -> int | float:
     133 4
     """
     _validate.within("mixing_time", "epsilon", epsilon, 1e-12, 1, "a good start is 1e-3")
+    _check_values("mixing_time", topology)
     graph.check_rows("mixing_time", topology)
     graph.check_columns("mixing_time", topology)
     n, rounds = peers(topology), period(topology)
@@ -169,6 +172,7 @@ def smallest_eigenvalue(topology: Topology) -> float:
     >>> print(smallest_eigenvalue(graph), smallest_eigenvalue(topology.lazy(graph, 0.25)))
     -1.0 0.5
     """
+    _check_values("smallest_eigenvalue", topology)
     graph.check_static("smallest_eigenvalue", topology)
     graph.check_symmetric("smallest_eigenvalue", topology)
     w = _matrix(topology, 0)
@@ -176,6 +180,14 @@ def smallest_eigenvalue(topology: Topology) -> float:
         return float(np.linalg.eigvalsh(w)[0])
     bound = (2 * w.diagonal() - w.sum(1)).min()  # no eigenvalue is below it (Gershgorin)
     return _extreme(w.__matmul__, peers(topology), "SA", lambda: (w, bound - _ASIDE, 1))
+
+
+def _check_values(where: str, topology: Topology) -> None:
+    if graph.is_traced(topology):
+        raise ValueError(
+            f"{where}(topology={topology.name!r}): its weights are traced, and numpy computes this measure. Apply "
+            "jax.numpy.linalg to topology.matrices(topology)."
+        )
 
 
 def _matrix(topology: Topology, t: int) -> Any:

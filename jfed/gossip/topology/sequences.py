@@ -7,8 +7,9 @@ Notation: n peers, P rounds of the period, k the most neighbours in a round, W m
 """
 
 import functools
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
@@ -96,7 +97,8 @@ def sequence(*topologies: Topology, name: str = "sequence") -> Topology:
         sizes = ", ".join(f"{one.name} of {peers(one)}" for one in topologies)
         raise ValueError(f"sequence({sizes}): give one or more topologies, all of equally many peers.")
     rounds = [(source, weight) for one in topologies for source, weight in zip(one.source, one.weight, strict=True)]
-    return of_slots(name, np.concatenate([one.own for one in topologies]), *zip(*rounds, strict=True))
+    join: Any = np.concatenate if _validate.is_concrete(topologies) else jnp.concatenate
+    return of_slots(name, join([one.own for one in topologies]), *zip(*rounds, strict=True))
 
 
 def _alone(name: str, rounds: int = 1) -> Topology:
