@@ -68,8 +68,9 @@ def _squares(products: jax.Array) -> jax.Array:
 def cosines(products: jax.Array) -> jax.Array:
     """The cosines of all pairs from their inner products, [C, C]; 0 if a norm is 0 or overflows."""
     norms = jnp.sqrt(jnp.diagonal(products))
-    found = products / (norms[:, None] * norms[None])
-    return jnp.where(jnp.isfinite(found), jnp.clip(found, -1.0, 1.0), 0.0)
+    lengths = norms[:, None] * norms[None]
+    found = tree.ratio(products, lengths)
+    return jnp.where((lengths > 0) & jnp.isfinite(found), jnp.clip(found, -1.0, 1.0), 0.0)
 
 
 def others(present: jax.Array) -> jax.Array:

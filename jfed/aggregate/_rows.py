@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _validate
+from jfed import _marks, _reverse, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.aggregate._columns import Operation, apply
@@ -81,7 +81,7 @@ def stateless(rule: Callable[..., Tree]) -> optax.GradientTransformationExtraArg
 
     def update_fn(stack, state, params=None, *, weights, ids=None, **extra_args):
         check_stack(stack)
-        aggregate = rule(stack, weights, slots(weights) if ids is None else ids)
+        aggregate = _reverse.calling(rule)(stack, weights, slots(weights) if ids is None else ids)
         if isinstance(aggregate, Filtered):
             aggregate, kept = aggregate
             tell_left_out(extra_args, (weights > 0) & ~kept)

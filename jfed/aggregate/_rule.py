@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, messages, tree
+from jfed import _reverse, _validate, messages, tree
 from jfed._training import _chains
 from jfed.aggregate._rows import Traits, check_stack, slots, tell_left_out, with_traits
 from jfed.aggregate.coordinates import median
@@ -76,7 +76,7 @@ def robust(
         check_stack(stack)
         ids = slots(weights) if given.get("ids") is None else jnp.asarray(given["ids"])
         seen = Round(tree.trained(stack), weights, ids, params, given.get("key"), given.get("round", 0))
-        decision = decide(seen, state)
+        decision = _reverse.call(lambda: decide(seen, state))
         if decision.kept is not None:
             tell_left_out(given, seen.present & ~decision.kept)
         aggregate = tree.select(seen.count > 0, decision.aggregate, tree.zeros(decision.aggregate))
@@ -115,7 +115,8 @@ def lowest(scores: jax.Array, present: jax.Array, ids: jax.Array, count: int | j
 
 def clipping_factors(norms: jax.Array, max_norm: float | jax.Array) -> jax.Array:
     """What shortens each message to `max_norm` at most, [C]; 0 for one whose norm overflows."""
-    factors = jnp.where(norms > max_norm, tree.ratio(max_norm, norms), 1.0)
+    is_long = norms > max_norm
+    factors = jnp.where(is_long, tree.ratio(jnp.where(is_long, max_norm, 0.0), norms), 1.0)  # the bound may be inf
     return jnp.where(jnp.isfinite(norms), factors, 0.0)
 
 

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import _origins, _reverse, _validate, tree
 from jfed._training import _chains
 from jfed.aggregate._rows import (
     alike,
@@ -192,6 +192,7 @@ def mimic(target: int | None = None) -> Attack:
     return attack
 
 
+@_reverse.calling
 def deviation(stack: Tree, honest: jax.Array, mean: Tree) -> Tree:
     """The standard deviation of the honest rows in each coordinate, around their `mean`."""
     # An absent row may hold a number whose square overflows.

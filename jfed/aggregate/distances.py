@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _axis, _origins, _validate, tree
+from jfed import _axis, _origins, _reverse, _validate, tree
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import (
     Filtered,
@@ -126,12 +126,13 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
         each, trained = alike(weights), tree.trained(stack)
 
         def iteration(_, v: Tree) -> Tree:
-            part = each * jnp.minimum(1.0, radius / distances(trained, v))
+            apart = distances(trained, v)
+            part = each * jnp.minimum(1.0, radius / jnp.where(apart == 0, radius, apart))
             stays = 1.0 - jnp.sum(part)
             return jax.tree.map(lambda v, moved: stays * v + moved, v, combine(trained, part))
 
         first = _axis.typed_like(tree.trained(state.centre), (trained, each, state, radius))
-        v = jax.lax.fori_loop(0, iterations, iteration, first)
+        v = _reverse.call(lambda: jax.lax.fori_loop(0, iterations, iteration, first))
         aggregate = tree.select(jnp.any(weights > 0), v, jax.tree.map(jnp.zeros_like, v))
         aggregate = with_statistics(aggregate, stack, weights)
         return optax.tree.cast_like(aggregate, stack), ClippingState(tree.merged(v, state.centre))

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, tree
+from jfed import _origins, _reverse, tree
 from jfed._training import _keys
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, combine, distances, inner_products
@@ -82,20 +82,25 @@ def _along(where: str, direction: str, scale: Callable[..., jax.Array]) -> Attac
         raise ValueError(f'{where}(direction={direction!r}): choose "std", "sign" or "unit".')
 
     def attack(stack: Tree, malicious: jax.Array, honest: jax.Array, ids: jax.Array, key: jax.Array | None) -> Tree:
-        trained = tree.trained(stack)
-        mean = combine(trained, alike(honest))
-        if direction == "std":
-            towards = deviation(trained, honest, mean)
-        else:
-            towards = jax.tree.map(jnp.sign, mean) if direction == "sign" else mean
-        unit = optax.tree.scale(tree.ratio(1.0, optax.tree.norm(towards)), towards)
-        squares = jnp.where(_pairs.others(honest), _pairs.squared_distances(trained, honest), 0.0)
-        from_mean = jnp.where(honest, jnp.square(distances(trained, mean)), 0.0)
-        along = jnp.where(honest, inner_products(trained, unit) - optax.tree.vdot(mean, unit), 0.0)
-        gamma = jnp.where(jnp.any(honest), scale(squares, from_mean, along, honest), 0.0)
-        return tree.merged(sent_by_all(trained, malicious, optax.tree.add_scale(mean, -gamma, unit)), stack)
+        return _sent_along(stack, malicious, honest, direction, scale)
 
     return attack
+
+
+@_reverse.calling
+def _sent_along(stack: Tree, malicious: jax.Array, honest: jax.Array, direction: str, scale: Callable) -> Tree:
+    trained = tree.trained(stack)
+    mean = combine(trained, alike(honest))
+    if direction == "std":
+        towards = deviation(trained, honest, mean)
+    else:
+        towards = jax.tree.map(jnp.sign, mean) if direction == "sign" else mean
+    unit = optax.tree.scale(tree.ratio(1.0, optax.tree.norm(towards)), towards)
+    squares = jnp.where(_pairs.others(honest), _pairs.squared_distances(trained, honest), 0.0)
+    from_mean = jnp.where(honest, jnp.square(distances(trained, mean)), 0.0)
+    along = jnp.where(honest, inner_products(trained, unit) - optax.tree.vdot(mean, unit), 0.0)
+    gamma = jnp.where(jnp.any(honest), scale(squares, from_mean, along, honest), 0.0)
+    return tree.merged(sent_by_all(trained, malicious, optax.tree.add_scale(mean, -gamma, unit)), stack)
 
 
 @_origins.recorded
@@ -152,25 +157,30 @@ def fang_krum() -> Attack:
     """
 
     def attack(stack: Tree, malicious: jax.Array, honest: jax.Array, ids: jax.Array, key: jax.Array | None) -> Tree:
-        trained, present = tree.trained(stack), malicious | honest
-        count, byzantine = jnp.sum(present, dtype=jnp.int32), jnp.sum(malicious, dtype=jnp.int32)
-        signs = jax.tree.map(jnp.sign, combine(trained, alike(honest)))
-        products = _pairs.gram(trained)
-        squares, norms = _pairs.squared_distances(trained, honest, products), jnp.diagonal(products)
-        along, length = inner_products(trained, signs), optax.tree.norm(signs, squared=True)
-
-        def is_rejected(scale: jax.Array) -> jax.Array:
-            to_attackers = jnp.where(honest, norms + 2 * scale * along + jnp.square(scale) * length, 0.0)
-            pairs = jnp.where(honest[:, None] & honest[None], squares, to_attackers[:, None] + to_attackers[None])
-            winner = lowest(_pairs.krum_scores(pairs, present, byzantine), present, ids, 1)
-            return (scale >= _LEAST_SCALE) & jnp.any(malicious) & jnp.any(winner & honest)
-
-        sums = _pairs.krum_scores(jnp.sqrt(squares), honest, 0)
-        least_sum = jnp.min(jnp.where(honest, sums, jnp.inf))
-        longest = jnp.sqrt(jnp.max(jnp.where(honest, norms, 0.0)))
-        spread = jnp.where(jnp.isfinite(least_sum), least_sum, 0.0) / jnp.maximum(count - 2 * byzantine - 1, 1)
-        bound = (spread + longest) / math.sqrt(optax.tree.size(signs))
-        scale = jax.lax.while_loop(is_rejected, lambda scale: scale / 2, jnp.nan_to_num(bound))
-        return tree.merged(sent_by_all(trained, malicious, optax.tree.scale(-scale, signs)), stack)
+        return _sent_against_krum(stack, malicious, honest, ids)
 
     return attack
+
+
+@_reverse.calling
+def _sent_against_krum(stack: Tree, malicious: jax.Array, honest: jax.Array, ids: jax.Array) -> Tree:
+    trained, present = tree.trained(stack), malicious | honest
+    count, byzantine = jnp.sum(present, dtype=jnp.int32), jnp.sum(malicious, dtype=jnp.int32)
+    signs = jax.tree.map(jnp.sign, combine(trained, alike(honest)))
+    products = _pairs.gram(trained)
+    squares, norms = _pairs.squared_distances(trained, honest, products), jnp.diagonal(products)
+    along, length = inner_products(trained, signs), optax.tree.norm(signs, squared=True)
+
+    def is_rejected(scale: jax.Array) -> jax.Array:
+        to_attackers = jnp.where(honest, norms + 2 * scale * along + jnp.square(scale) * length, 0.0)
+        pairs = jnp.where(honest[:, None] & honest[None], squares, to_attackers[:, None] + to_attackers[None])
+        winner = lowest(_pairs.krum_scores(pairs, present, byzantine), present, ids, 1)
+        return (scale >= _LEAST_SCALE) & jnp.any(malicious) & jnp.any(winner & honest)
+
+    sums = _pairs.krum_scores(jnp.sqrt(squares), honest, 0)
+    least_sum = jnp.min(jnp.where(honest, sums, jnp.inf))
+    longest = jnp.sqrt(jnp.max(jnp.where(honest, norms, 0.0)))
+    spread = jnp.where(jnp.isfinite(least_sum), least_sum, 0.0) / jnp.maximum(count - 2 * byzantine - 1, 1)
+    bound = (spread + longest) / math.sqrt(optax.tree.size(signs))
+    scale = jax.lax.while_loop(is_rejected, lambda scale: scale / 2, jnp.nan_to_num(bound))
+    return tree.merged(sent_by_all(trained, malicious, optax.tree.scale(-scale, signs)), stack)

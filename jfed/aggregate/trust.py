@@ -61,8 +61,9 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
         shared = Shared(params, root, seen.key_for("fltrust"), jnp.asarray(seen.round, jnp.int32))
         own = tree.wide(tree.trained(_server_update(work, shared)))
         length, (products, lengths) = optax.tree.norm(own), products_and_norms(seen.stack, own)
-        cosine = products / (length * lengths)
-        trust = jnp.where(seen.present & jnp.isfinite(cosine), jnp.maximum(cosine, 0.0), 0.0)
+        both = length * lengths
+        cosine = tree.ratio(products, both)
+        trust = jnp.where(seen.present & (both > 0) & jnp.isfinite(cosine), jnp.maximum(cosine, 0.0), 0.0)
         factors = jnp.where(trust > 0, shares(trust) * tree.ratio(length, lengths), 0.0)
         return Decision(combine(seen.stack, factors), trust > 0)
 
@@ -172,4 +173,5 @@ def _learning_rates(cosines: jax.Array, present: jax.Array, ids: jax.Array) -> j
     rates = jnp.where(rates > _ROUNDING, rates, 0.0)  # or the division would give copies the full rate
     rates = tree.ratio(rates, jnp.max(rates))
     rates = jnp.minimum(rates, 0.99)  # any rate above 0.63 ends as 1
+    rates = jnp.maximum(rates, 0.01)  # and any below 0.37 as 0
     return jnp.clip(jnp.log(rates / (1 - rates)) + 0.5, 0.0, 1.0)
