@@ -31,6 +31,8 @@ from jfed import _marks, algorithms, local, models, run, sampling
 from jfed._training import _declaration
 from jfed.experiment._described import described
 
+pytestmark = pytest.mark.filterwarnings("ignore:.* needs all clients")
+
 ON_MESHES = {f"parallel: {name}" for name in ("data_parallel on a ring", "zero1", "data and tensor", "pipeline")}
 IN_THE_TESTS = ("LoRA", "lora", "fedpub", "fedgta", "fedgcn", "ifca", "fedema of BYOL")
 """Words of the methods whose rows compute something around `init` or `round`."""

@@ -136,13 +136,16 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
     """Two calls, of which the second is linear in the tangents, so that it can be transposed."""
     varies = [not isinstance(x, ad.Zero) for x in tangents]
     some, directions = ([x for x, yes in zip(xs, varies, strict=True) if yes] for xs in (primals, tangents))
-    linear, masks, operands = [], set[int](), set(map(id, primals))
+    linear, kept, masks, operands = [], list[Any](), set[int](), set(map(id, primals))
 
     def results_and_residuals() -> tuple[list, list]:
         results, push = jax.linearize(_of_some(jaxpr, primals, varies), *some)
-        linear.append(jax.make_jaxpr(push)(*directions))  # `push` itself may hold values of this trace
+        program = jax.make_jaxpr(push)(*directions)
+        # Neither `push` nor its constants are kept, since they hold values of this trace.
+        linear.append(programs.with_constants_first(program).jaxpr)
+        kept.extend(x if id(x) in operands else None for x in program.consts)
         # An operand does not pass through the call, or a scan around it would keep a copy for each of its steps.
-        return results, [None if id(x) in operands else x for x in linear[0].consts]
+        return results, [None if id(x) in operands else x for x in program.consts]
 
     def forward(program: ClosedJaxpr) -> list[jax.Array]:
         computed = marked(program, kernels=kernels)
@@ -151,14 +154,14 @@ def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: 
 
     def pushed() -> list:
         # False times infinity is 0 only in a program that sees the bools.
-        given = [operand if x is None else x for x, operand in zip(residuals, linear[0].consts, strict=True)]
+        given = [operand if x is None else x for x, operand in zip(residuals, kept, strict=True)]
         given = [(x != 0).astype(x.dtype) if id(x) in masks else x for x in given]
-        return programs.evaluate(linear[0].jaxpr, [*given, *directions], programs.bound)
+        return programs.evaluate(linear[0], [*given, *directions], programs.bound)
 
     results, residuals = programs.computed_by(forward, results_and_residuals)
     changes = _again(pushed, kernels)
     # A custom derivative may depend on operands that the result does not, so the primal program cannot tell.
-    depends = _dependence.dependent(linear[0].jaxpr, [True] * len(directions), {})
+    depends = _dependence.dependent(linear[0], [False] * len(kept) + [True] * len(directions), {})
     return results, [
         dy if yes and dy.dtype != jax.dtypes.float0 else ad.Zero(jax.typeof(y).to_tangent_aval())
         for y, dy, yes in zip(results, changes, depends, strict=True)
