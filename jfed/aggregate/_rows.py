@@ -157,8 +157,12 @@ def combine(stack: Tree, factors: jax.Array) -> Tree:
 
 def distances(stack: Tree, centre: Tree) -> jax.Array:
     """Euclidean distance of each row to one message in float32 or better, over the whole tree: [C]."""
-    operation = Operation(_squared_distances, "squared_distances", is_sum=True, takes_message=True)
-    return jnp.sqrt(apply(operation, stack, centre))
+    return jnp.sqrt(squares_to(stack, centre))
+
+
+def squares_to(stack: Tree, centre: Tree) -> jax.Array:
+    """The squares of the `distances`: [C]."""
+    return apply(Operation(_squared_distances, "squared_distances", is_sum=True, takes_message=True), stack, centre)
 
 
 def distances_to_combined(stack: Tree, factors: jax.Array) -> jax.Array:

@@ -22,10 +22,10 @@ from jfed.aggregate._rows import (
     alike,
     check_stack,
     combine,
-    distances,
     distances_to_combined,
     on_any_axes,
     shares,
+    squares_to,
     stateless,
     wide,
     with_traits,
@@ -126,8 +126,9 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
         each, trained = alike(weights), tree.trained(stack)
 
         def iteration(_, v: Tree) -> Tree:
-            apart = distances(trained, v)
-            part = each * jnp.minimum(1.0, radius / jnp.where(apart == 0, radius, apart))
+            squares = squares_to(trained, v)
+            factors = jnp.minimum(1.0, radius / jnp.sqrt(jnp.where(squares == 0, 1.0, squares)))
+            part = each * jnp.where(squares == 0, 1.0, factors)
             stays = 1.0 - jnp.sum(part)
             return jax.tree.map(lambda v, moved: stays * v + moved, v, combine(trained, part))
 

@@ -74,8 +74,11 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
                 raise ValueError("masked: this method sends codes or changes, and masks are for models; take another.")
 
             def weighted_sum(models: jax.Array) -> jax.Array:
-                floats = models, _weights(topology, weights.round), 1.0 * bound, scale
-                return _unmasked_sum(mixer, *floats, weights.round, key)
+                received = _received(mixer, weights.round, models, key, bound, scale)
+                total = sum(received, jnp.zeros(models.shape, jnp.uint32))
+                total = lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
+                weight = _weights(topology, weights.round)
+                return _as_plain_sum(mixer, total, models, 1.0 * bound, weight, weights.round)
 
             neighbours = _axis.joined(weighted_sum, _floats(own), lead=1)
             complete = jnp.all(weights.came | (senders(topology, weights.round) == me[None]), axis=0)
@@ -103,8 +106,7 @@ def masked_messages(
     scale = _scale("masked_messages", bound)
     _check("masked_messages", topology)
     models = jnp.concatenate([x.reshape(x.shape[0], -1) for x in jax.tree.leaves(_floats(params))], axis=1)
-    weight = _weights(topology, jnp.asarray(round))
-    return jnp.stack(_received(mix.sparse()(topology), models, weight, bound, scale, jnp.asarray(round), key))
+    return jnp.stack(_received(mix.sparse()(topology), jnp.asarray(round), models, key, bound, scale))
 
 
 def _check(where: str, topology: graph.Topology) -> None:
@@ -126,25 +128,23 @@ def _weights(topology: graph.Topology, round: jax.Array) -> jax.Array:
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
-def _unmasked_sum(
-    mixer: mix.Mixer, models: jax.Array, weight: jax.Array, bound: float, scale: float, round: jax.Array, key: jax.Array
+def _as_plain_sum(
+    mixer: mix.Mixer, total: jax.Array, models: jax.Array, bound: Any, weight: jax.Array, round: jax.Array
 ) -> jax.Array:
-    """The weighted sum of the models that each peer receives, [n, D]; `weight` is [S, n]."""
-    received = _received(mixer, models, weight, bound, scale, round, key)
-    total = sum(received, jnp.zeros(models.shape, jnp.uint32))
-    return lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
+    """Returns `total` [n, D] with the derivative of the sum without masks; `weight` is [S, n]."""
+    return total
 
 
-@_unmasked_sum.defjvp
+@_as_plain_sum.defjvp
 def _derivative_of_plain_sum(mixer: mix.Mixer, primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
-    *floats, _, round, _ = primals
+    _, *floats, round = primals
 
-    def plain(models: jax.Array, weight: jax.Array, bound: jax.Array) -> jax.Array:
+    def plain(models: jax.Array, bound: jax.Array, weight: jax.Array) -> jax.Array:
         sent = _within(models, bound)
         terms = (share[:, None] * mixer.receive(sent, slot, round) for slot, share in enumerate(weight))
         return sum(terms, jnp.zeros_like(models))
 
-    return _unmasked_sum(mixer, *primals), jax.jvp(plain, tuple(floats), tangents[:3])[1]
+    return _as_plain_sum(mixer, *primals), jax.jvp(plain, tuple(floats), tuple(tangents[1:-1]))[1]
 
 
 def _within(models: jax.Array, bound: Any) -> jax.Array:
@@ -152,11 +152,12 @@ def _within(models: jax.Array, bound: Any) -> jax.Array:
 
 
 def _received(
-    mixer: mix.Mixer, models: jax.Array, weight: jax.Array, bound: float, scale: float, round: jax.Array, key: jax.Array
+    mixer: mix.Mixer, round: jax.Array, models: jax.Array, key: jax.Array, bound: float, scale: float
 ) -> list[jax.Array]:
     """Masks and sends models [n, D]; returns the messages of each slot, [n, D] uint32, 0 where there is no sender."""
     source = senders(mixer.topology, round)
     slots, n = source.shape
+    weight = _weights(mixer.topology, round)
     me = jnp.arange(n, dtype=jnp.int32)
     receives = source != me[None]
     models = _within(models, bound)

@@ -127,6 +127,14 @@ def test_no_derivative_is_nan_for_equal_rows_rows_of_zeros_or_a_row_at_the_centr
     assert are_finite.all(), np.flatnonzero(~are_finite)
 
 
+def test_a_row_at_the_centre_counts_in_full():
+    def clipped(stack):
+        aggregator = aggregate.centred_clipping(0.5)
+        return aggregator.update(stack, aggregator.init(0.0), weights=jnp.ones(2))[0]
+
+    np.testing.assert_allclose(jax.grad(clipped)(jnp.array([0.0, 3.0])), [0.5, 0.0], atol=1e-12)
+
+
 @pytest.mark.parametrize("check", cases(check_reverse, further=[check_forward]))
 def test_distances_that_are_computed_again_around_a_client_have_their_derivative(check):
     far_from_0 = jax.tree.map(lambda x: 30 + x, as_float64(COMMON.make_stack()))

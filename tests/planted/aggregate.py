@@ -150,4 +150,18 @@ FAULTS = [
         ">= 0",
         "tests/aggregate/test_primitives.py",
     ),
+    Fault(
+        "derivatives: a row at the centre is clipped",
+        "jfed/aggregate/distances.py",
+        "each * jnp.where(squares == 0, 1.0, factors)",
+        "each * factors",
+        "tests/aggregate/test_transforms.py -k at_the_centre_counts",
+    ),
+    Fault(
+        "derivatives: the norm of an empty slot has none",
+        "jfed/aggregate/_rule.py",
+        "_reverse.call(lambda: decide(seen, state))",
+        "decide(seen, state)",
+        "tests/aggregate/test_transforms.py -k is_nan",
+    ),
 ]

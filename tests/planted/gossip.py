@@ -24,4 +24,25 @@ FAULTS = [
         "trained = tree.select(client.weight != 0, trained, tree.zeros(trained))",
         "tests/gossip/test_common.py",
     ),
+    Fault(
+        "derivatives: masks take the weights of one slot",
+        "jfed/gossip/masks.py",
+        "mixer.receive(sent, slot, round) for slot",
+        "mixer.receive(sent, 0, round) for slot",
+        "tests/gossip/test_transforms.py -k straight_through",
+    ),
+    Fault(
+        "derivatives: a traced bound at a power of two loses a bit",
+        "jfed/gossip/masks.py",
+        " + (fraction == 0.5)",
+        "",
+        "tests/gossip/test_transforms.py -k traced_bound",
+    ),
+    Fault(
+        "derivatives: a sum of weights near 1 has none",
+        "jfed/gossip/mix/weights.py",
+        "programs.with_derivative_of_identity(_rounded_to_one, ",
+        "_rounded_to_one(",
+        "tests/gossip/test_transforms.py -k sums_of_rows",
+    ),
 ]
