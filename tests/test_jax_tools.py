@@ -29,7 +29,6 @@ from helpers.every_part import KEY, TRAININGS
 import jfed
 from jfed import _marks, algorithms, local, models, run, sampling
 from jfed._training import _declaration
-from jfed.experiment._described import described
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* needs all clients")
 
@@ -201,7 +200,7 @@ def declared(method):
             (one.name, one.when, one.summed, one.up is _declaration.UPDATE.up) for one in declaration.messages
         ],
         "calls": [call.function.__name__ for call in declaration.calls],
-        "parts": described(list(declaration.parts)),
+        "parts": [type(part).__name__ for part in declaration.parts],
         "steps": None if work is None else _marks.of(work.steps).local_steps[:3],
         "marks": _marks.of(method.round).declaration is not None,
     }

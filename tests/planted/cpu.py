@@ -531,7 +531,7 @@ FAULTS = [
     Fault(
         "kernels: the primal program decides which results have a derivative",
         "jfed/_cpu/_rewriting/call.py",
-        "_dependence.dependent(linear[0].jaxpr, [True] * len(directions), {})",
+        "_dependence.dependent(linear[0], [False] * len(kept) + [True] * len(directions), {})",
         "_dependence.dependent(jaxpr.jaxpr, varies, {})",
         "tests/cpu/test_special_values.py -k custom_gradient",
     ),

@@ -85,8 +85,8 @@ FAULTS = [
     Fault(
         "reverse: the update of statistics flows back through training",
         "jfed/_reverse/trained.py",
-        "if _results and any(",
-        "if False and any(",
+        "if _holds_result((args, kwargs)):",
+        "if False:",
         "tests/models/test_through_training.py::test_the_gradient_with_batch_normalisation_is_that_of_a_plain_loop[on_cores]",
     ),
     Fault(
