@@ -9,8 +9,8 @@ import optax
 import pytest
 from helpers.cases import cases
 from helpers.derivatives import as_float64, check_forward, check_reverse, moved, one_number
-from helpers.every_part import common_tests
 from helpers.float64 import enable_x64
+from helpers.transforms import common_tests
 
 from jfed import aggregate, local
 from jfed.aggregate import _columns

@@ -11,8 +11,8 @@ import problem
 import pytest
 from helpers.cases import cases
 from helpers.derivatives import as_float64, check_forward, check_reverse, differences, moved, one_number
-from helpers.every_part import common_tests
 from helpers.float64 import enable_x64
+from helpers.transforms import common_tests
 from peer_methods import KEY, METHODS, RING, N
 
 from jfed import aggregate, clients, gossip, mesh, models, sampling

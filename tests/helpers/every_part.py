@@ -1,9 +1,7 @@
 """A small training for every method, uplink, aggregator, work, sampler, model and strategy, by the common tables."""
 
 import functools
-import importlib.util
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +13,7 @@ import peer_methods
 import problem
 
 from helpers import diloco_methods, own_models, tiny_models
+from helpers.transforms import common_tests
 from jfed import (
     algorithms,
     availability,
@@ -44,16 +43,6 @@ class Training(NamedTuple):
 
     def cohort(self, t=0):
         return jax.jit(self.sampler)(self.population, KEY, t)
-
-
-@functools.cache
-def common_tests(folder, name="test_common"):
-    """The module with the table of a package's parts."""
-    path = Path(__file__).parents[1] / folder / f"{name}.py"
-    spec = importlib.util.spec_from_file_location(f"{name}_{folder}", path)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def on_two_cores():

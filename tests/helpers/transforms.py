@@ -10,10 +10,10 @@ import numpy as np
 
 
 @functools.cache
-def common_tests(folder):
+def common_tests(folder, name="test_common"):
     """The module with the table of a folder's parts."""
-    path = Path(__file__).parents[1] / folder / "test_common.py"
-    spec = importlib.util.spec_from_file_location(f"common_{folder}", path)
+    path = Path(__file__).parents[1] / folder / f"{name}.py"
+    spec = importlib.util.spec_from_file_location(f"{name}_{folder}", path)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
