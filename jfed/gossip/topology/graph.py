@@ -20,7 +20,6 @@ matrix.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
@@ -160,7 +159,7 @@ def of_slots(
     return Topology(name, own, sources, xp.stack(weights))
 
 
-def of_weights(name: str, source: np.ndarray, matrix: np.ndarray | jax.Array) -> Topology:
+def of_weights(name: str, source: np.ndarray, matrix: Any) -> Topology:
     """A topology from the slots of a graph, [S, n], with the entries of a mixing matrix [n, n] at its edges."""
     me = np.arange(source.shape[1])
     if matrix.shape != (me.size, me.size):
