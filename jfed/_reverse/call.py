@@ -142,10 +142,16 @@ class _Reversed:
         if eqn.primitive is primitive:
             return self(_body(eqn.params), *operands)
         if id(eqn) not in self._loops:
-            loop = bodies.of(eqn)
-            is_while = isinstance(loop, bodies.While)
-            self._loops[id(eqn)] = eqn, Loop(loop, self) if is_while else functools.partial(self, opening.as_while(eqn))
+            self._loops[id(eqn)] = eqn, self._reversible(eqn)
         return self._loops[id(eqn)][1](*operands)
+
+    def _reversible(self, eqn: JaxprEqn) -> Callable[..., list]:
+        loop = bodies.of(eqn)
+        if not isinstance(loop, bodies.While):
+            return functools.partial(self, opening.as_while(eqn))
+        if opening.takes_one_step_at_most(loop):
+            return functools.partial(opening.as_branch, self, loop)
+        return Loop(loop, self)
 
 
 def _batch(axis: Any, operands: Sequence, axes: Sequence, *, call_jaxpr: ClosedJaxpr) -> tuple[list, list]:

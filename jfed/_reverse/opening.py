@@ -51,6 +51,23 @@ def is_loop(eqn: JaxprEqn) -> bool:
     return programs.are_arrays(eqn.invars) and any(reads.is_float(v.aval) for v in eqn.outvars)
 
 
+def takes_one_step_at_most(loop: bodies.While) -> bool:
+    """Whether the test reads only parts of the carry that a step sets without reading the carry.
+
+    After the first step such a test has the same result for ever, so a loop that ends takes no second step.
+    """
+    tested = reads.of_values(loop.test)[0] >> (len(loop.test.in_avals) - len(loop.carry))
+    of_parts = reads.of_values(loop.body)
+    return not any(read >> loop.carry.start for place, read in enumerate(of_parts) if tested >> place & 1)
+
+
+def as_branch(run: retracing.Run, loop: bodies.While, *operands: Any) -> list:
+    """The results of a loop of one step at most, by a `cond`, whose backward pass needs no tape."""
+    of_test, constants, carry = loop.parts(operands)
+    step = functools.partial(retracing.masked_step, run, loop, of_test, constants)
+    return lax.cond(jnp.any(programs.run(loop.test, *of_test, *carry)[0]), step, list, carry)
+
+
 def alone(eqn: JaxprEqn) -> ClosedJaxpr:
     """The program of one operation."""
     inputs = [Var(v.aval) for v in eqn.invars]

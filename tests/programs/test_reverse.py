@@ -179,6 +179,20 @@ def test_only_a_stop_gradient_that_has_served_a_gradient_is_passed():
     close(jax.grad(_reverse.calling(lambda w: w * lax.stop_gradient(inner(w))))(3.0), 9.0)
 
 
+def test_a_loop_of_one_step_at_most_keeps_no_tape():
+    def once(x, is_taken):
+        def turn(loop):
+            return False, jnp.sin(loop[1])
+
+        return _reverse.call(lambda: lax.while_loop(lambda loop: loop[0], turn, (is_taken, x))[1].sum())
+
+    x = jnp.linspace(0, 1, 1000)
+    compiled = jax.jit(jax.grad(once)).lower(x, True).compile()
+    close(compiled(x, True), jnp.cos(x))
+    close(compiled(x, False), 1)
+    assert compiled.memory_analysis().temp_size_in_bytes < 8 * x.nbytes
+
+
 def test_folders_and_nodes_see_no_call():
     def plain(x):
         return lax.fori_loop(0, 9, functools.partial(step, RATE), jnp.round(x))
