@@ -16,6 +16,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed._jax import axes, bodies, compatibility, operations, passes
+from jfed._reverse import extremes
 
 ENTERED = (*passes.TRANSPARENT, bodies.ShardMap)
 """The operations whose derivatives are those of their bodies."""
@@ -59,6 +60,8 @@ def mended(program: ClosedJaxpr) -> ClosedJaxpr:
         holder = bodies.of(eqn)
         if eqn.primitive is lax.sqrt_p:
             return eqn.replace(primitive=_root)
+        if extremes.is_extreme(eqn):
+            return extremes.with_derivative(eqn)
         if has_served and eqn.primitive.name == "stop_gradient":
             return eqn.replace(primitive=lax.copy_p)
         if has_served and isinstance(holder, bodies.CustomVjp):

@@ -193,6 +193,19 @@ def test_a_loop_of_one_step_at_most_keeps_no_tape():
     assert compiled.memory_analysis().temp_size_in_bytes < 8 * x.nbytes
 
 
+@pytest.mark.parametrize("on_devices", [True, False])
+@pytest.mark.parametrize(("extreme", "plain"), [(lax.pmax, jnp.max), (lax.pmin, jnp.min)])
+def test_an_extreme_over_devices_that_has_served_a_gradient_has_its_derivative(extreme, plain, on_devices):
+    def on_each(x):
+        return jax.grad(lambda x: jnp.sum(x**2 * extreme(lax.stop_gradient(x), "i")))(x)
+
+    devices = mesh.shard_map(mesh=mesh.make(4, ["i"]), in_specs=jax.P("i"), out_specs=jax.P("i"))
+    mapped = devices(on_each) if on_devices else jax.vmap(on_each, axis_name="i")
+    x = jnp.array([[1.0, 2.0], [3.0, 2.0], [3.0, -1.0], [0.5, 0.0]])
+    found = jax.jit(jax.grad(lambda x: jnp.sin(_reverse.call(lambda: mapped(x))).sum()))(x)
+    close(found, jax.grad(lambda x: jnp.sin(2 * x * plain(x, 0, keepdims=True)).sum())(x))
+
+
 def test_folders_and_nodes_see_no_call():
     def plain(x):
         return lax.fori_loop(0, 9, functools.partial(step, RATE), jnp.round(x))
