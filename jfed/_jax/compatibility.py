@@ -95,6 +95,13 @@ def was_differentiated(eqn: JaxprEqn) -> bool:
     return any(isinstance(name, source_info_util.Transform) and name.name == "jvp" for name in names)
 
 
+def trace_context() -> Any:
+    """All that JAX's own caches of programs depend on beside the arguments, such as each `make_user_context`."""
+    from jax._src import config
+
+    return config.trace_context()
+
+
 def result_types(compiled: Any) -> list:
     """The types of the results of a compiled function, with their layouts."""
     return list(compiled._executable.out_avals)

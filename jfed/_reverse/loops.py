@@ -15,7 +15,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr
 
 from jfed import _axis
-from jfed._jax import bodies, dataflow, programs, retracing
+from jfed._jax import bodies, compatibility, dataflow, programs, retracing
 from jfed._reverse import linear, reads, tape
 from jfed._reverse.linear import chosen, replaced
 
@@ -40,7 +40,7 @@ class Loop:
     def __init__(self, loop: bodies.While, run: Callable[..., list]):
         self._loop, self._run = loop, run
         self._first = loop.carry.start  # place of the carry among the inputs of the body
-        self._pulls: dict[_Derivative, ClosedJaxpr] = {}
+        self._pulls: dict[tuple[_Derivative, Any], ClosedJaxpr] = {}
         self._function = jax.custom_jvp(self._forward)
         self._function.defjvp(self._jvp, symbolic_zeros=True)
 
@@ -132,7 +132,8 @@ class Loop:
 
     def _pull(self, derivative: _Derivative) -> ClosedJaxpr:
         """The program from the loop's operands and a step's cotangents to those of its constants and its carry."""
-        if derivative not in self._pulls:
+        key = derivative, compatibility.trace_context()  # a collective has another transpose in that of its map
+        if key not in self._pulls:
             count = self._loop.operands
             varies = [False] * (count - len(self._loop.body.in_avals)) + [*derivative.constants, *derivative.carry]
 
@@ -145,8 +146,8 @@ class Loop:
 
             of_test = self._loop.test.in_avals[: count - len(self._loop.body.in_avals)]
             types = *of_test, *self._loop.body.in_avals, *linear.tangent_types(self._loop.body, derivative.carry)
-            self._pulls[derivative] = dataflow.without_unused(jax.make_jaxpr(pull)(*types))
-        return self._pulls[derivative]
+            self._pulls[key] = dataflow.without_unused(jax.make_jaxpr(pull)(*types))
+        return self._pulls[key]
 
     def _steps(self, of_test: list, constants: list, carry: list) -> jax.Array:
         """Counts the steps, by a loop over the parts of the carry that the test needs."""
