@@ -30,6 +30,11 @@ def on_devices(axis_name: str | tuple[str, ...]) -> bool:
     return all(manual)
 
 
+def is_simulated() -> bool:
+    """Whether any named axis around this call belongs to no mesh, as that of a `vmap`."""
+    return bool(compatibility.named_axes().keys() - jax.sharding.get_abstract_mesh().manual_axes)
+
+
 def has_types(axis_name: str | tuple[str, ...]) -> bool:
     """Whether the types of arrays say if they differ along the axis, as in a `shard_map` with `check_vma=True`."""
     manual = jax.sharding.get_abstract_mesh().manual_axes

@@ -5,6 +5,7 @@ refused, and the gradient of a shared model is summed over devices that train se
 without these types, and its program is then run with every value cast to one that varies.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar, cast
@@ -106,9 +107,49 @@ def _run(axes: tuple[str, ...], program: ClosedJaxpr, *operands: Any) -> list:
         return [x if not axes or jax.typeof(x).dtype == jax.dtypes.float0 else _axis.vary(x, axes) for x in values]
 
     def rule(eqn: JaxprEqn, operands: list) -> list:
-        return varying(_results(functools.partial(_run, axes), eqn, varying(operands)))
+        with _marked_like(eqn):
+            return varying(_results(functools.partial(_run, axes), eqn, varying(operands)))
 
     return varying(programs.run(program, *operands, rule=rule))
+
+
+def with_varying_constants(axis_name: str, function: Callable[[], Tree]) -> Tree:
+    """Returns `function()`, as if the floats that it closes over varied along an axis.
+
+    JAX sums the derivative of a shared value where that value meets a varying one. Within a branch that only some
+    devices take, that sum would wait for the others for ever.
+    """
+
+    def run(program: ClosedJaxpr) -> list:
+        is_float = [isinstance(x, jax.core.Tracer) and jnp.issubdtype(x.dtype, jnp.inexact) for x in program.consts]
+        constants = [_axis.vary(x, axis_name) if yes else x for x, yes in zip(program.consts, is_float, strict=True)]
+        return _retyped(axis_name, programs.with_constants_first(program), *constants)
+
+    return programs.computed_by(run, function, always=True) if _axis.has_types(axis_name) else function()
+
+
+def _retyped(axis_name: str, program: ClosedJaxpr, *operands: Any) -> list:
+    """The results of a program with types, more of whose operands vary along an axis than when it was traced."""
+
+    def body(program: ClosedJaxpr, *operands: Any) -> list:
+        return _axis.vary(_retyped(axis_name, program, *operands), axis_name)
+
+    def rule(eqn: JaxprEqn, operands: list) -> list:
+        pairs = zip(operands, eqn.invars, strict=True)
+        if all(_axis.varies(x, axis_name) == _axis.varies(v.aval, axis_name) for x, v in pairs):
+            return programs.bound(eqn, operands)
+        operands = _axis.vary(operands, axis_name)
+        if eqn.primitive.name == "pvary":
+            return functools.reduce(_axis.vary, eqn.params["axes"], operands)
+        with _marked_like(eqn):
+            return retracing.results(body, eqn, operands) or programs.bound(eqn, operands)
+
+    return programs.run(program, *operands, rule=rule)
+
+
+def _marked_like(eqn: JaxprEqn) -> contextlib.AbstractContextManager:
+    """A block for what replaces an operation, so that `_reverse.mending` still knows whether it has served."""
+    return _reverse.for_optimizers() if compatibility.was_differentiated(eqn) else contextlib.nullcontext()
 
 
 def _results(run: Callable[..., list], eqn: JaxprEqn, operands: list) -> list:

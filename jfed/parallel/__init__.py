@@ -12,6 +12,8 @@ cohort is a batch, so `jfed.run` drives it like a federated method. All names of
 functions are only here, since the groups have modules of their names: `transformer`, `published`, `on_mesh`,
 `diloco` and `asynchronous`.
 
+A step works under `jax.jit`, `vmap`, `grad`, `jvp` and `checkpoint`, by its hyperparameters, its model and its batch.
+
 Workers are the devices of a mesh, in one process or many. The methods of `replicated`, `hybrid` and `server` can also
 simulate a number of workers on one device.
 """

@@ -310,13 +310,6 @@ def test_a_pipeline_has_the_loss_and_gradients_of_one_device(kind, schedule):
     assert_close(jax.jit(step)(WEIGHTS, MICROBATCHES), jax.value_and_grad(plain)(WEIGHTS), 1e-4)
 
 
-@pytest.mark.parametrize("kind", cases("shard_map", further=["unchecked", "pmap", "vmap"]))
-def test_a_gradient_around_a_pipeline_is_refused_by_name(kind):
-    step = pipelined(MAPS[kind], schedules.gpipe(2, 4))
-    with pytest.raises(ValueError, match=r"pipeline\.run: .* Use the gradients that its program returns"):
-        jax.eval_shape(jax.grad(lambda parts: step(parts, MICROBATCHES)[0]), WEIGHTS)
-
-
 @pytest.mark.parametrize(("schedule", "cause"), [((2, 5), "has 5 microbatches"), ((3, 4), "is for 3 devices")])
 def test_a_schedule_for_another_batch_or_axis_is_refused(schedule, cause):
     with pytest.raises(ValueError, match=cause):

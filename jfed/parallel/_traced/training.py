@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
+from jfed import _reverse
 from jfed import mesh as meshes
 from jfed._distributed import _virtual
 from jfed._training import _declaration, _keys, _optimizer
@@ -72,6 +73,7 @@ def algorithm(request: planning.Request) -> Algorithm:
             )
         return State._make([*started(plan.layout.distributed(params)), plan.frozen.packed()])
 
+    @_reverse.calling
     def round_fn(state: State, batch: Tree, key: jax.Array) -> tuple[State, dict]:
         if not state.frozen.source.is_like(plan.frozen):
             raise ValueError(
@@ -100,7 +102,8 @@ def algorithm(request: planning.Request) -> Algorithm:
         return _optimizer.evaluated(state.params.unpacked(), state.optimizer.unpacked())
 
     declaration = _declaration.Declaration("on_mesh", on_mesh=Training(request, plan, step, gradient_for))
-    return _declaration.marked(Algorithm(init_fn, round_fn, params_fn), declaration)
+    trained = functools.wraps(params_fn)(lambda state: _reverse.as_trained(params_fn(state)))
+    return _declaration.marked(Algorithm(init_fn, round_fn, trained), declaration)
 
 
 def shapes_of(arrays: Tree) -> Tree:

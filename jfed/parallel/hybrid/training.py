@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from jfed import _validate, mesh, statistics
+from jfed import _reverse, _validate, mesh, statistics
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -160,6 +160,7 @@ def _hybrid(
     method = _Method(where, model, loss, team, turns, mean, optimizer, dense_optimizer, period or len(turns.collect))
     spread = _workers.stepping(team, functools.partial(_step, method), HybridState, "dense", "dense_optimizer")
 
+    @_reverse.calling
     def round_fn(state: HybridState, batch: Tree, key: jax.Array) -> tuple[HybridState, dict]:
         _check_batch(method, state, batch)
         shares = jax.tree.map(lambda x: x.reshape(team.count, -1, *x.shape[1:]), (batch["x"], batch["y"]))
@@ -229,7 +230,7 @@ def _together(state: HybridState) -> HybridParams:
         columns = jnp.moveaxis(rows, 0, -2)
         return columns.reshape(*columns.shape[:-2], -1)
 
-    return HybridParams(state.features, jax.tree.map(one, state.dense))
+    return _reverse.as_trained(HybridParams(state.features, jax.tree.map(one, state.dense)))
 
 
 def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) -> tuple[HybridState, dict]:

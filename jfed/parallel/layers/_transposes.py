@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Primitive
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import _axis
-from jfed._jax import compatibility
+from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed.core import Tree
 
 _transposed_axes = jax.make_user_context(default_value=frozenset())  # a context of JAX, which keeps its caches apart
@@ -40,6 +40,7 @@ class _Call(NamedTuple):
     joins: bool
     axis_name: Any
     axes: tuple[int, ...]
+    sizes: tuple[tuple[Any, int], ...]  # of the named axes, which a `vmap` has forgotten in a derivative around it
 
     def plain(self, x: Tree) -> Tree:
         """The result, with the derivative of JAX's own operations."""
@@ -48,7 +49,7 @@ class _Call(NamedTuple):
 
 def split(pair: Pair, x: Tree, axis_name: Any, *axes: int) -> Tree:
     """`pair.split`, whose gradient is joined. A value whose type says that it is not whole keeps its own gradient."""
-    call = _Call(pair, False, axis_name, axes)
+    call = _Call(pair, False, axis_name, axes, _sizes(axis_name))
     if _axis.has_types(axis_name) and any(_axis.varies(leaf, axis_name) for leaf in jax.tree.leaves(x)):
         return call.plain(x)
     return _applied(call, x)
@@ -56,7 +57,28 @@ def split(pair: Pair, x: Tree, axis_name: Any, *axes: int) -> Tree:
 
 def joined(pair: Pair, x: Tree, axis_name: Any, *axes: int) -> Tree:
     """`pair.join`, whose gradient is split."""
-    return _applied(_Call(pair, True, axis_name, axes), _axis.as_varying(x, axis_name))
+    return _applied(_Call(pair, True, axis_name, axes, _sizes(axis_name)), _axis.as_varying(x, axis_name))
+
+
+def needs_its_rule(eqn: JaxprEqn) -> bool:
+    """Whether an operation is such a collective in a map without types, where its body has another transpose."""
+    call = bodies.of(eqn)
+    if not isinstance(call, bodies.CustomJvp) or call.name != _applied.__name__ or compatibility.checks_types():
+        return False
+    return all(jnp.issubdtype(aval.dtype, jnp.inexact) for aval in call.body.in_avals)
+
+
+def as_primitives(eqn: JaxprEqn) -> ClosedJaxpr:
+    """The program of such a collective by the primitive of its tangents, which is the same linear function."""
+
+    def linear(*operands: jax.Array) -> list:
+        return jax.jvp(lambda *operands: programs.bound(eqn, operands), operands, operands)[1]
+
+    return dataflow.without_unused(jax.make_jaxpr(linear)(*(v.aval for v in eqn.invars)))
+
+
+def _sizes(axis_name: Any) -> tuple[tuple[Any, int], ...]:
+    return tuple((name, size) for name, size in compatibility.named_axes().items() if name in _axis.names_of(axis_name))
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
@@ -67,14 +89,15 @@ def _applied(call: _Call, x: Tree) -> Tree:
 @_applied.defjvp
 def _with_tangent(call: _Call, primals: tuple[Tree], tangents: tuple[Tree]) -> tuple[Tree, Tree]:
     _watch_maps()
-    result = _applied(call, *primals)
 
     def tangent_of(y: jax.Array, tangent: Any) -> Any:
         if not jnp.issubdtype(jnp.result_type(y), jnp.inexact):
             return jax.custom_derivatives.zero_from_primal(y)
         return _as_tangent(call, tangent)
 
-    return result, jax.tree.map(tangent_of, result, *tangents)
+    with compatibility.naming(dict(call.sizes)):
+        result = _applied(call, *primals)
+        return result, jax.tree.map(tangent_of, result, *tangents)
 
 
 def _as_tangent(call: _Call, x: jax.Array) -> jax.Array:

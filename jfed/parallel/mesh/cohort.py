@@ -17,6 +17,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jfed import _reverse
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed._training._declaration import wrapped
@@ -131,6 +132,7 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
 
     The inner loss communicates through `jfed.parallel.conjugate` over the axes that `specs` names, and returns the same
     losses on all devices. The result can be differentiated once, in reverse mode, inside and outside of client maps.
+    A round that trains on it has all derivatives.
 
     Both losses are `(params, batch, key) -> [B]`; the inner one is given the device's part of params, and the whole
     batch and key. `specs` is a tree like params, of `PartitionSpec`s.
@@ -176,9 +178,11 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
 
     compiled = jax.jit(lambda params, batch, key: loss_fn(params, _constant(batch), key))
 
+    @_reverse.exact_after_training
     def checked(params: Tree, batch: Tree, key: jax.Array) -> jax.Array:
         _fits(params, specs, mesh)
-        return compiled(params, batch, key)  # only under jit may axes be left to the compiler
+        with _reverse.for_optimizers():
+            return compiled(params, batch, key)  # only under jit may axes be left to the compiler
 
     return checked
 

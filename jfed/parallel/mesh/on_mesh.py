@@ -29,7 +29,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _validate, statistics
+from jfed import _reverse, _validate, statistics
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -240,6 +240,7 @@ def on_mesh(
             lambda parts: MeshState._make([parts, optimizer.init(parts), 0]), placing.parts(params), specs_of, mesh
         )
 
+    @_reverse.calling
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
         in_specs = specs, _placement.rows(where, placing, batch, microbatches)

@@ -17,7 +17,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _validate
+from jfed import _reverse, _validate
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -107,6 +107,7 @@ def pipedream(
 
         return _placement.started(init, placing.parts(params), specs_of, mesh)
 
+    @_reverse.calling
     def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
         del key
         specs, rows = specs_of(state), _placement.rows(where, placing, batch, microbatches)

@@ -15,13 +15,14 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed import statistics
-from jfed._jax import bodies, operations, passes
+from jfed import _axis, _validate, statistics
+from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.dataflow import Dataflow, variables
 from jfed._jax.operations import Kind
 from jfed.core import Tree
+from jfed.parallel.layers import _transposes
 from jfed.tree import nbytes
 
 
@@ -58,13 +59,30 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
         return y, *pull(dy)
 
     y = jax.eval_shape(f, params, h)
-    # A checkpoint stays one operation, so that nothing within it is kept.
-    closed = passes.flat(joint, params, h, y, keep=(bodies.Checkpoint, bodies.CustomRule, bodies.PlainForm))
+    closed = _flat(jax.make_jaxpr(joint)(params, h, y))
     # From here on, trees of the program's variables.
     y, dparams, dh = jax.tree.unflatten(jax.tree.structure((y, params, h)), closed.jaxpr.outvars)
     params, h, dy = jax.tree.unflatten(jax.tree.structure((params, h, y)), closed.jaxpr.invars)
     program = Dataflow.of(closed)
     return split(program, Variables(params, h, dy, y, dparams, dh), program.reached_from(params), recompute=recompute)
+
+
+class _Inliner(passes.Inliner):
+    """Keeps the conjugate collectives of a map without types, whose rules a derivative inside that map needs."""
+
+    def add(self, eqn: JaxprEqn, operands: list) -> list:
+        if not _transposes.needs_its_rule(eqn):
+            return super().add(eqn, operands)
+        if _axis.is_simulated():  # JAX traces a rule late, when a `vmap` has forgotten the name of its axis
+            return self.open(_transposes.as_primitives(eqn), operands, eqn)
+        return self.append(eqn, operands)
+
+
+def _flat(program: ClosedJaxpr) -> ClosedJaxpr:
+    """The program without calls. A checkpoint stays one operation, so that nothing within it is kept."""
+    inliner, inputs = _Inliner(keep=(bodies.Checkpoint, bodies.CustomRule, bodies.PlainForm)), program.jaxpr.invars
+    results = inliner.open(program, inputs)
+    return programs.built(inputs, inliner.eqns, results, program.jaxpr, inliner.constants)
 
 
 def split(program: Dataflow, ends: Variables, always: set, *, recompute: bool) -> Phases:
@@ -90,6 +108,21 @@ def lean(f: Callable) -> Callable:
     In a loop over layers with sharded parameters, the gathered parameters are thus not kept.
     """
 
+    def lean_fn(params: Tree, h: Tree) -> Tree:
+        program, y = jax.make_jaxpr(f, return_shape=True)(params, h)
+        if _validate.is_concrete(program.consts):
+            return _lean(f)(params, h)
+
+        def of_all(both: tuple, h: Tree) -> Tree:  # the rules of a `custom_vjp` must not close over tracers
+            results = programs.run(programs.with_constants_first(program), *jax.tree.leaves((both, h)))
+            return jax.tree.unflatten(jax.tree.structure(y), results)
+
+        return _lean(of_all)((program.consts, params), h)
+
+    return lean_fn
+
+
+def _lean(f: Callable) -> Callable:
     def forward(params: Tree, h: Tree) -> tuple:
         y, kept = phases(f, params, h, recompute=False).forward(params, h)
         return y, (params, kept, h)
@@ -113,4 +146,5 @@ def _crossing(program: Dataflow, wanted: Tree, earlier: set, *, stop: Tree) -> l
 def _is_view(eqn: Any) -> bool:
     inputs = [v for v in eqn.invars if not isinstance(v, Literal)]
     is_free = bool(operations.kind(eqn) & Kind.VIEW) or eqn.primitive.name == "neg"
+    is_free |= _transposes.needs_its_rule(eqn) and not bodies.inner(eqn)[0].eqns  # `copied`
     return is_free and len(inputs) == 1 and nbytes(inputs[0].aval) <= nbytes(eqn.outvars[0].aval)

@@ -13,16 +13,15 @@ Notation: p devices, v chunks a device, l blocks a chunk, m microbatches of b ex
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _machine, statistics
+from jfed import _axis, _machine, _reverse, statistics
 from jfed._axis import shifted
+from jfed._distributed import _varying
 from jfed._jax import bodies
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
@@ -55,6 +54,7 @@ def run(
       A function of the initial state of `weights` (parts, blocks [v, l, ...]), a batch [m, b, ...], and the factor of
       each loss. Its loss is summed over examples on the device that has the last stage, and is 0 on the others.
       Gradients are those of the device's own examples and stages, in any map; nothing is summed over devices.
+      It can be differentiated in either mode, inside the map or around it.
     """
     slots = assigned(schedule)
     tables = schedule.op, schedule.chunk, schedule.microbatch, slots._replace(counts=())
@@ -66,6 +66,7 @@ def run(
         WEIGHT_GRADIENT: _weight_gradient,
     }
 
+    @_reverse.calling
     def program(given: Any, batch: Tree, scale: float) -> tuple[jax.Array, Any]:
         _check_batch(batch, schedule, axis_name)
         rank = lax.axis_index(axis_name)
@@ -93,8 +94,8 @@ def run(
         buffers = [_filled(shapes, fill, count + 1) for shapes, count in kinds]  # one slot is spare
         no_loss = _axis.typed_like(jnp.zeros((), wide_dtype(losses)), losses)
         start = _Carry._make([*buffers, state, no_loss, device.silence, device.silence])
-        end, _ = lax.scan(tick_fn, start, tables)
-        return _not_transposed((end.loss, weights.result(end.weights)))
+        end, _ = _varying.with_varying_constants(axis_name, lambda: lax.scan(tick_fn, start, tables))
+        return end.loss, weights.result(end.weights)
 
     return program
 
@@ -113,35 +114,6 @@ def _check_batch(batch: Tree, schedule: Schedule, axis_name: str) -> None:
             f"with the lengths {sorted(n for length in lengths for n in length)}. Reshape each to "
             f"[{schedule.microbatches}, examples, ...]."
         )
-
-
-@jax.custom_jvp
-def _not_transposed(results: Tree) -> Tree:
-    """The same results, with jfed's error in reverse mode instead of that of a `while_loop`."""
-    return results
-
-
-@_not_transposed.defjvp
-def _refusing_tangents(primals: tuple[Tree], tangents: tuple[Tree]) -> tuple[Tree, Tree]:
-    def one(x: Any) -> Any:
-        return x if x.dtype == jax.dtypes.float0 else _forward_only.bind(x)
-
-    return _not_transposed(*primals), jax.tree.map(one, *tangents)
-
-
-def _refuse_transpose(*_: Any) -> NoReturn:
-    raise ValueError(
-        "pipeline.run: its schedule contains the backward pass, so jax.grad cannot go through it. Use the gradients "
-        "that its program returns."
-    )
-
-
-_forward_only = Primitive("jfed_pipeline_tangent")
-_forward_only.def_impl(lambda x: x)
-_forward_only.def_abstract_eval(lambda x: x)
-mlir.register_lowering(_forward_only, lambda context, x: [x])
-ad.deflinear2(_forward_only, _refuse_transpose)
-batching.defvectorized(_forward_only)
 
 
 class _Device(NamedTuple):
@@ -188,11 +160,12 @@ def _cases(kind: int, tick: _Tick) -> list[_Tick]:
 def _forward(device: _Device, tick: _Tick, carry: _Carry) -> _Carry:
     """Runs a stage on a microbatch, and keeps what its gradients need."""
     now, state = device.weights.forward(carry.weights, tick.slot.kept)
-    h = lax.cond(
-        tick.first,
-        lambda: device.functions.enter(now.enter, read(device.batch, tick.microbatch)),
-        lambda: read(carry.inputs, tick.slot.input),
-    )
+
+    def entered() -> Tree:
+        with _reverse.for_optimizers():  # a later tick takes the gradient that its `stop_gradient`s serve
+            return device.functions.enter(now.enter, read(device.batch, tick.microbatch))
+
+    h = lax.cond(tick.first, entered, lambda: read(carry.inputs, tick.slot.input))
     y, keep = device.phases.forward(_chunk(now, tick.chunk), h)
     # The last stage's output is kept in its gradient's buffer until its backward tick.
     gradients = _once(tick.last, lambda buffers: written(buffers, tick.slot.gradient, y), carry.gradients)
@@ -304,7 +277,14 @@ def _once(condition: jax.Array | bool, f: Callable, carry: Any) -> Any:
     """
     if isinstance(condition, bool):
         return f(carry) if condition else carry
-    return lax.while_loop(lambda c: c[0], lambda c: (jnp.zeros_like(c[0]), f(c[1])), (condition, carry))[1]
+    # `vmap` runs `f` on the unused buffers of other devices too, and only a `cond` keeps their NaNs from a derivative.
+    is_simulated = _axis.is_simulated()
+
+    def turn(loop: tuple) -> tuple:
+        goes_on, carry = loop
+        return jnp.zeros_like(goes_on), lax.cond(goes_on, f, lambda same: same, carry) if is_simulated else f(carry)
+
+    return lax.while_loop(lambda loop: loop[0], turn, (condition, carry))[1]
 
 
 def _one_of(conditions: list[jax.Array], functions: list[Callable], carry: Any) -> Any:

@@ -12,7 +12,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _marks, _validate, statistics, tree
+from jfed import _marks, _reverse, _validate, statistics, tree
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import Declaration
 from jfed.analysis.overlap import LOCAL_STEPS
@@ -116,6 +116,7 @@ class Local(NamedTuple):
     def round_of(self, spread: Callable) -> Callable:
         """The `round` of an algorithm, from a function of all workers `(state, parts [n, H, b, ...], key)`."""
 
+        @_reverse.calling
         def round_fn(state: Tree, batch: Tree, key: jax.Array) -> tuple[Tree, dict]:
             parts = _workers.split_batch(self.where, self.team, batch, self.steps, "steps")
             return spread(state, parts, _keys.portable(key))

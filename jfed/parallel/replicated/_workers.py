@@ -14,7 +14,7 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _marks, _validate, mesh
+from jfed import _axis, _marks, _reverse, _validate, mesh
 from jfed._checkpoints.additions import Addition
 from jfed._distributed import _explicit, _varying, _virtual
 from jfed._training import _keys, _optimizer
@@ -130,6 +130,7 @@ def in_microbatches(
     _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
     _validate.flags(where, separate=separate)
 
+    @_reverse.calling
     def round_fn(state: Any, batch: Tree, key: jax.Array) -> tuple[Any, dict]:
         parts, key = split_batch(where, workers, batch, accumulate, "microbatches"), _keys.portable(key)
         if not separate and workers.count * accumulate > 1:

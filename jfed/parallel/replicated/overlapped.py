@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _validate, tree
+from jfed import _reverse, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -216,5 +216,7 @@ def eager_diloco(
     return Declared(
         init_fn,
         local.apart(step, EagerState, *EagerState._fields[:-1]),
-        lambda state: jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer)),
+        lambda state: _reverse.as_trained(
+            jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer))
+        ),
     )

@@ -16,7 +16,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _axis, _validate, tree
+from jfed import _axis, _reverse, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -109,7 +109,8 @@ def gossip_diloco(
 
     def params_fn(state: GossipState) -> Tree:
         oldest = state.age == state.age.max()
-        return jax.tree.map(lambda x: jnp.mean(x, 0, where=oldest.reshape(-1, *[1] * (x.ndim - 1))), models_of(state))
+        mean = jax.tree.map(lambda x: jnp.mean(x, 0, where=oldest.reshape(-1, *[1] * (x.ndim - 1))), models_of(state))
+        return _reverse.as_trained(mean)
 
     round_fn = local.apart(step, GossipState, "params", "outer", "inner")
     return Declared(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))

@@ -24,7 +24,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _machine, _validate, statistics
+from jfed import _machine, _reverse, _validate, statistics
 from jfed._axis import cut, joined, uncut
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
@@ -212,7 +212,7 @@ def _zero(
 
     spread = _workers.stepping(team, step, ZeroState, "optimizer")
     round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)
-    return Algorithm(init_fn, round_fn, lambda state: state.params)
+    return Algorithm(init_fn, round_fn, lambda state: _reverse.as_trained(state.params))
 
 
 def _shares(x: jax.Array, team: _workers.Workers) -> jax.Array:

@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import _reverse, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _varying
 from jfed._programs import _nan
@@ -122,6 +122,7 @@ def asynchronous(
         )
 
     @_varying.on_any_types
+    @_reverse.calling
     def round_fn(state: State, examples: Tree, key: jax.Array) -> tuple[State, dict]:
         state = jax.tree.map(jnp.asarray, state)  # a state from the host has numpy arrays, without `at`
         seed = jnp.where(state.round == 0, _server.seed_of(key), state.seed)
