@@ -222,7 +222,9 @@ def test_a_compiled_layer_serves_gradients_inside_and_around_the_map(kind, order
 
 
 @pytest.mark.parametrize("kind", cases("unchecked", further=["pmap", "vmap", "shard_map"]))
-@pytest.mark.parametrize("name", cases("copied", "summed", further=["sliced", "assembled"]))
+@pytest.mark.parametrize(
+    "name", cases("copied", "summed", further=["sliced", "assembled", "whole layers", "split layers", "ring attention"])
+)
 def test_a_gradient_inside_the_map_can_be_differentiated_around_it(name, kind):
     part = PARTS[name]()
     plain = functools.partial(differentiated, lambda w, x: jnp.sin(part.plain(w, x)).sum())

@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis
+from jfed import _axis, _reverse
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree
@@ -73,7 +73,16 @@ def _matmul(a: jax.Array, b: jax.Array, *, like: jax.Array) -> jax.Array:
     return jnp.matmul(a, b, preferred_element_type=jnp.float32, out_sharding=sharding)
 
 
-_product.defvjp(lambda x, kernel: (_product(x, kernel), (x, kernel)), _product_backward)
+def _product_forward(x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, tuple]:
+    @_reverse.calling  # so that a step which takes this gradient has a forward mode
+    def result() -> jax.Array:
+        with _reverse.for_optimizers():
+            return _product(x, kernel)
+
+    return result(), (x, kernel)
+
+
+_product.defvjp(_product_forward, _product_backward)
 
 
 def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
