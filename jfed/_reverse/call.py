@@ -15,6 +15,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 from jax.interpreters import partial_eval as pe
 
+from jfed import _marks
 from jfed._jax import bodies, compatibility, programs
 from jfed._programs import _dependence
 from jfed._reverse import linear, mending, opening, reads
@@ -47,7 +48,7 @@ def calling(function: _Function) -> _Function:
     def calling_fn(*args: Any, **kwargs: Any) -> Tree:
         return call(lambda: function(*map(_entered, args), **{name: _entered(x) for name, x in kwargs.items()}))
 
-    return cast(_Function, calling_fn)
+    return cast(_Function, _marks.in_place_of(function, calling_fn))
 
 
 def _entered(argument: Any) -> Any:

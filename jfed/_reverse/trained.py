@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 import jax
 
+from jfed import _marks
 from jfed._reverse.call import calling
 from jfed.core import Tree
 
@@ -35,7 +36,7 @@ def exact_after_training(function: _Function) -> _Function:
             return calling(function)(*args, **kwargs)
         return function(*args, **kwargs)
 
-    return cast(_Function, exact_fn)
+    return cast(_Function, _marks.in_place_of(function, exact_fn))
 
 
 def _holds_result(arguments: Tree) -> bool:
