@@ -44,6 +44,17 @@ class State(NamedTuple):
     frozen: FrozenShards
 
 
+class _Params:
+    """A compiled `params(state)` that notes its results as trained; folders describe it as the compiled function."""
+
+    def __init__(self, compiled: Any):
+        functools.update_wrapper(self, compiled.__wrapped__)
+        self._compiled = compiled
+
+    def __call__(self, state: State) -> Tree:
+        return _reverse.as_trained(self._compiled(state))
+
+
 def algorithm(request: planning.Request) -> Algorithm:
     """The method, whose state is a `State`."""
     with _virtual.tracing_for(request.mesh):
@@ -102,8 +113,7 @@ def algorithm(request: planning.Request) -> Algorithm:
         return _optimizer.evaluated(state.params.unpacked(), state.optimizer.unpacked())
 
     declaration = _declaration.Declaration("on_mesh", on_mesh=Training(request, plan, step, gradient_for))
-    trained = functools.wraps(params_fn)(lambda state: _reverse.as_trained(params_fn(state)))
-    return _declaration.marked(Algorithm(init_fn, round_fn, trained), declaration)
+    return _declaration.marked(Algorithm(init_fn, round_fn, _Params(params_fn)), declaration)
 
 
 def shapes_of(arrays: Tree) -> Tree:
