@@ -407,7 +407,7 @@ FAULTS = [
         "jfed/parallel/pipeline/_split_backward.py",
         "if not _transposes.needs_its_rule(eqn):",
         "if True:",
-        "tests/parallel/test_transforms.py::test_a_gradient_through_a_pipeline_is_the_same_inside_the_map_and_around_it -k unchecked",
+        "tests/parallel/test_transforms.py -k inside_the_map",
     ),
     Fault(
         "derivatives: a loop's step is transposed as inside its map",

@@ -44,7 +44,7 @@ class State(NamedTuple):
     frozen: FrozenShards
 
 
-class _Params:
+class CompiledParams:
     """A compiled `params(state)` that notes its results as trained; folders describe it as the compiled function."""
 
     def __init__(self, compiled: Any):
@@ -113,7 +113,7 @@ def algorithm(request: planning.Request) -> Algorithm:
         return _optimizer.evaluated(state.params.unpacked(), state.optimizer.unpacked())
 
     declaration = _declaration.Declaration("on_mesh", on_mesh=Training(request, plan, step, gradient_for))
-    return _declaration.marked(Algorithm(init_fn, round_fn, _Params(params_fn)), declaration)
+    return _declaration.marked(Algorithm(init_fn, round_fn, CompiledParams(params_fn)), declaration)
 
 
 def shapes_of(arrays: Tree) -> Tree:
