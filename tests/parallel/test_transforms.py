@@ -185,7 +185,8 @@ def federated(method, is_on_parts, changes):
     cohort = core.make_cohort(population, jnp.arange(3), steps=work.steps)
     whole = method(work, client_map=clients.sharded(devices, clients.lanes(1)))
     split = parallel.split_model(whole, mesh=devices, specs=SPECS)
-    return two_steps(split, moved(SMALL, changes[1]), cohort, lambda params: of_clients(params, BATCH, KEY))
+    first = moved(SMALL, changes[1])
+    return two_steps(split, first, cohort, lambda params: of_clients(params, BATCH, KEY) if is_on_parts else ())
 
 
 class Normalised(nn.Module):
