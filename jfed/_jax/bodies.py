@@ -21,7 +21,7 @@ from jax.extend.core import primitives as primitives_of_jax
 from jfed._jax import compatibility, operations
 
 ONLY_A_RULE = "jfed_derivative"
-"""The name of the function of such a `CustomJvp`."""
+"""The name of a `CustomJvp` of `jfed._tangents`, which returns its values as they are and has only a rule."""
 
 _PROGRAMS, _SEQUENCES = (ClosedJaxpr, Jaxpr), (tuple, list)
 

@@ -87,6 +87,34 @@ def is_transformed() -> bool:
     return not isinstance(core.trace_ctx.trace, core.EvalTrace)
 
 
+def is_differentiated() -> bool:
+    """Whether this is called under a derivative, with no `jit` or loop between them."""
+    from jax._src import core
+    from jax._src.interpreters import ad
+
+    trace = core.trace_ctx.trace
+    while isinstance(trace, core.Trace) and not isinstance(trace, ad.JVPTrace | ad.LinearizeTrace):
+        trace = None if isinstance(trace, partial_eval.DynamicJaxprTrace) else getattr(trace, "parent_trace", None)
+    return trace is not None
+
+
+def trace_of(x: jax.core.Tracer) -> Any:
+    """The object that records the operations on a traced array."""
+    return x._trace
+
+
+def check_by_program(primitive: Any, program_of: Callable[..., Any]) -> None:
+    """Lets `checkify` check `program_of(*operands, **parameters)` in place of a primitive of jfed."""
+    from jax._src import checkify
+
+    def rule(*arguments: Any, **parameters: Any) -> Any:
+        start = next(place for place, x in enumerate(arguments) if isinstance(x, checkify.Error))
+        context, (error, enabled, *operands) = arguments[:start], arguments[start:]  # older versions have no context
+        return checkify.checkify_jaxpr(*context, program_of(*operands, **parameters), enabled, error, *operands)
+
+    checkify.error_checks[primitive] = rule
+
+
 def was_differentiated(eqn: JaxprEqn) -> bool:
     """Whether JAX has recorded an operation while it took a derivative within the program that holds it."""
     from jax._src import source_info_util

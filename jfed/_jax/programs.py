@@ -56,10 +56,9 @@ def with_constants_first(program: ClosedJaxpr) -> ClosedJaxpr:
 
 
 def can_be_called(program: ClosedJaxpr) -> bool:
-    """Whether a call of jfed may hold a program; the transformations of `Ref`s and checkify know only JAX's calls."""
+    """Whether a call of jfed may hold a program; the transformations of `Ref`s know only JAX's calls."""
     jaxpr, eqns = program.jaxpr, bodies.equations(program.jaxpr)
-    variables = [*jaxpr.constvars, *jaxpr.invars, *(v for eqn in eqns for v in eqn.outvars)]
-    return are_arrays(variables) and not any(eqn.primitive.name == "check" for eqn in eqns)
+    return are_arrays([*jaxpr.constvars, *jaxpr.invars, *(v for eqn in eqns for v in eqn.outvars)])
 
 
 def without_high_primitives(program: ClosedJaxpr, *operands: Any) -> ClosedJaxpr:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _marks, messages, tree
+from jfed import _marks, _reverse, messages, tree
 from jfed._jax import bodies, operations, passes, programs
 from jfed.core import Tree
 
@@ -95,6 +95,7 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
     return head.__contains__
 
 
+@_reverse.exact_after_training
 def with_features(forward: Callable, is_head: Callable[[str], bool], params: Tree, x: Tree) -> tuple[Any, Tree]:
     """Computes `forward(params, x)`, and before it the activations that the kernel of its head multiplies.
 

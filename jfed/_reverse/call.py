@@ -36,9 +36,14 @@ def call(function: Callable[[], Tree]) -> Tree:
     >>> print(jax.jit(jax.grad(power))(2.0, 3))
     12.0
     """
-    if jax.config.jax_disable_jit or not compatibility.is_transformed():
+    if not compatibility.is_transformed():
         return function()
-    return programs.computed_by(bound, function)
+    if not jax.config.jax_disable_jit:
+        return programs.computed_by(bound, function)
+    if not compatibility.is_differentiated():
+        return function()
+    with jax.disable_jit(False):  # the derivative needs the program
+        return programs.computed_by(bound, function)
 
 
 def calling(function: _Function) -> _Function:
@@ -108,6 +113,7 @@ def _as_part(eqn: JaxprEqn, operands: list) -> list:
 
 
 def _jvp_of_part(program: ClosedJaxpr, primals: Sequence, tangents: Sequence) -> tuple[list, list]:
+    _check_repeatable(program)
     varies = linear.are_given(tangents)
     results, has_tangent = bound(program, *primals), _have_tangents(program, varies)
 
@@ -124,6 +130,16 @@ def _jvp_of_part(program: ClosedJaxpr, primals: Sequence, tangents: Sequence) ->
     rule = linear.Linear(forward, backward, len(primals), types, frozenset(program.effects))
     changes = linear.applied(rule, primals, chosen(tangents, varies)) if types else []
     return results, linear.with_zeros(results, has_tangent, changes, SymbolicZero)
+
+
+def _check_repeatable(program: ClosedJaxpr) -> None:
+    """Refuses floats from the host, which the backward pass would fetch again. Masks fetch integers, which cancel."""
+    for eqn in bodies.equations(program.jaxpr):
+        if eqn.primitive.name == "io_callback" and any(reads.is_float(v.aval) for v in eqn.outvars):
+            raise ValueError(
+                "io_callback: a derivative runs training again, and this callback may then return other numbers. Pass "
+                "them as examples, draw them from the key, or use jax.pure_callback."
+            )
 
 
 def _opened(eqn: JaxprEqn, operands: list) -> list:
@@ -189,6 +205,7 @@ primitive.def_effectful_abstract_eval(lambda *operands, call_jaxpr: (call_jaxpr.
 primitive.is_high = lambda *avals, call_jaxpr: call_jaxpr.jaxpr.is_high  # type: ignore[method-assign]
 primitive.to_lojax = _expanded  # type: ignore[method-assign]
 mlir.register_lowering(primitive, _lowered)
+compatibility.check_by_program(primitive, lambda *operands, call_jaxpr: call_jaxpr)
 ad.primitive_jvps[primitive] = _jvp
 ad.primitive_transposes[primitive] = _transpose
 batching.fancy_primitive_batchers[primitive] = _batch

@@ -11,7 +11,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed._jax import operations
+from jfed._jax import compatibility, operations
 
 _T = TypeVar("_T")
 
@@ -84,6 +84,10 @@ def _forward(*operands: Any, linear: Linear) -> list[jax.Array]:
     return linear.forward(list(operands[: linear.residuals]), list(operands[linear.residuals :]))
 
 
+def _program(*operands: Any, linear: Linear) -> ClosedJaxpr:
+    return jax.make_jaxpr(functools.partial(_forward, linear=linear))(*operands)
+
+
 def _transpose(cotangents: Sequence, *operands: Any, linear: Linear) -> list:
     given = [None if isinstance(x, ad.Zero) else x for x in cotangents]
     if all(x is None for x in given):
@@ -136,6 +140,7 @@ primitive.def_impl(_forward)
 primitive.def_effectful_abstract_eval(lambda *_, linear: (linear.results, linear.effects))
 operations.declare(primitive, operations.Row(plain=_forward))
 mlir.register_lowering(primitive, mlir.lower_fun(_forward, multiple_results=True))
+compatibility.check_by_program(primitive, _program)
 ad.primitive_jvps[primitive] = _jvp
 ad.primitive_transposes[primitive] = _transpose
 batching.fancy_primitive_batchers[primitive] = _batch

@@ -6,7 +6,7 @@ infinity that becomes NaN wherever a norm or Adam's second moment is 0.
 """
 
 import contextlib
-from typing import Any, NoReturn
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -31,17 +31,6 @@ def constant_for_optimizers(arrays: Any) -> Any:
     """A `stop_gradient` that a derivative through training passes."""
     with for_optimizers():
         return lax.stop_gradient(arrays)
-
-
-def without_derivative(message: str, arrays: Any) -> Any:
-    """The same arrays, which raise a `ValueError` with this message if they are differentiated."""
-
-    def refuse(*_: Any) -> NoReturn:
-        raise ValueError(message)
-
-    unchanged = jax.custom_jvp(lambda arrays: arrays)
-    unchanged.defjvp(refuse)
-    return unchanged(arrays)
 
 
 def mended(program: ClosedJaxpr) -> ClosedJaxpr:

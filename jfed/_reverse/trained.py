@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 import jax
 
 from jfed import _marks
+from jfed._jax import compatibility
 from jfed._reverse.call import calling
 from jfed.core import Tree
 
@@ -40,4 +41,11 @@ def exact_after_training(function: _Function) -> _Function:
 
 
 def _holds_result(arguments: Tree) -> bool:
-    return bool(_results) and any(id(x) in _results for x in jax.tree.leaves(arguments))
+    """Not if a later gradient, which is for an optimizer, has made new running statistics beside trained weights."""
+    from jfed.statistics import is_running
+
+    traces = {compatibility.trace_of(x) for x in jax.tree.leaves(arguments) if id(x) in _results} if _results else ()
+    if not traces:
+        return False
+    running = jax.tree.leaves(list(filter(is_running, jax.tree.leaves(arguments, is_leaf=is_running))))
+    return all(compatibility.trace_of(x) in traces for x in running if isinstance(x, jax.core.Tracer))

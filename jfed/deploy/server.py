@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _reverse, _validate, messages, tree
+from jfed import _marks, _tangents, _validate, messages, tree
 from jfed._cpu import _cores
 from jfed._training import _secrets
 from jfed.algorithms._builder._down import delivered
@@ -115,7 +115,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
             return results
 
         inputs = [shared.round, clients.ids, present, *common, *rows]
-        inputs = _of_one_run(_reverse.without_derivative(_NO_DERIVATIVE, inputs))
+        inputs = _of_one_run(_tangents.refused(inputs, _NO_DERIVATIVE))
         results = _cores.on_host(exchange, replies.shapes, *inputs)
         if simulated_noise or not getattr(_works.summation_of(clients), "apart", 0):
             return replies.mapped(at_server, clients, results)

@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _noise, _origins, _validate
+from jfed import _axis, _noise, _origins, _tangents, _validate
 from jfed.core import Tree
 from jfed.gossip import mix
 from jfed.gossip.mix.weights import senders
@@ -78,7 +78,8 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
                 total = sum(received, jnp.zeros(models.shape, jnp.uint32))
                 total = lax.bitcast_convert_type(total, jnp.int32).astype(float) / scale
                 weight = _weights(topology, weights.round)
-                return _as_plain_sum(mixer, total, models, 1.0 * bound, weight, weights.round)
+                plain = functools.partial(_plain_sum, mixer)
+                return _tangents.derived_from(total, plain, models, 1.0 * bound, weight, weights.round)
 
             neighbours = _axis.joined(weighted_sum, _floats(own), lead=1)
             complete = jnp.all(weights.came | (senders(topology, weights.round) == me[None]), axis=0)
@@ -127,24 +128,11 @@ def _weights(topology: graph.Topology, round: jax.Array) -> jax.Array:
     return jnp.asarray(topology.weight)[round % graph.period(topology)]
 
 
-@functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
-def _as_plain_sum(
-    mixer: mix.Mixer, total: jax.Array, models: jax.Array, bound: Any, weight: jax.Array, round: jax.Array
-) -> jax.Array:
-    """Returns `total` [n, D] with the derivative of the sum without masks; `weight` is [S, n]."""
-    return total
-
-
-@_as_plain_sum.defjvp
-def _derivative_of_plain_sum(mixer: mix.Mixer, primals: tuple, tangents: tuple) -> tuple[jax.Array, jax.Array]:
-    _, *floats, round = primals
-
-    def plain(models: jax.Array, bound: jax.Array, weight: jax.Array) -> jax.Array:
-        sent = _within(models, bound)
-        terms = (share[:, None] * mixer.receive(sent, slot, round) for slot, share in enumerate(weight))
-        return sum(terms, jnp.zeros_like(models))
-
-    return _as_plain_sum(mixer, *primals), jax.jvp(plain, tuple(floats), tuple(tangents[1:-1]))[1]
+def _plain_sum(mixer: mix.Mixer, models: jax.Array, bound: Any, weight: jax.Array, round: jax.Array) -> jax.Array:
+    """The sum [n, D] without masks and rounding, which gives the masked one its derivative; `weight` is [S, n]."""
+    sent = _within(models, bound)
+    terms = (share[:, None] * mixer.receive(sent, slot, round) for slot, share in enumerate(weight))
+    return sum(terms, jnp.zeros_like(models))
 
 
 def _within(models: jax.Array, bound: Any) -> jax.Array:

@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate
+from jfed import _marks, _origins, _reverse, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
 from jfed.models._inner import methods
@@ -101,7 +101,7 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
     """Transforms the functions of a model; they keep their signatures, and what they declare."""
 
     def like(function: Callable) -> Callable:
-        changed = functools.wraps(function)(transform(function))
+        changed = _reverse.exact_after_training(functools.wraps(function)(transform(function)))
         return _marks.carry(function, changed, "independent", "scales_bytes")
 
     if hasattr(model, "functions") and hasattr(model, "specs"):  # a `parallel.Layered`

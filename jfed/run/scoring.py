@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _machine, _reverse, _validate, tree
+from jfed import _cpu, _machine, _tangents, _validate, tree
 from jfed._distributed import _explicit, _varying
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
@@ -88,7 +88,7 @@ def score_clients(
     if _validate.is_concrete((kept, population.size)):
         return on_host(kept, population.size)
     like = dict.fromkeys(named, jax.ShapeDtypeStruct(() if pooled else population.size.shape, jnp.result_type(float)))
-    kept = _reverse.without_derivative("score: the host computes these metrics; differentiate run.evaluate.", kept)
+    kept = _tangents.refused(kept, "score: the host computes these metrics; differentiate run.evaluate.")
     return jax.pure_callback(on_host, like, kept, population.size, vmap_method="sequential")
 
 

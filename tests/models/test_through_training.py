@@ -140,3 +140,50 @@ def test_a_gradient_for_an_optimizer_after_training_still_updates_the_statistics
     expected = jax.jit(jax.grad(loss))(trained)["batch_stats"]
     assert statistics.is_running(expected) and optax.tree.norm(expected) > 0.01
     jax.tree.map(np.testing.assert_allclose, gradient["batch_stats"], expected)
+
+
+def test_a_gradient_by_the_statistics_alone_after_training_still_updates_them():
+    model, examples = MODELS["Linen, BatchNorm"]()
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH)
+
+    def gradient(trained):
+        return jax.grad(lambda stats: job.in_training(model, trained | stats, examples))(
+            {"batch_stats": trained["batch_stats"]}
+        )
+
+    trained = functools.partial(local.train, work, job.first_of(model), examples, job.KEY)
+    found, expected = jax.jit(lambda: gradient(trained()))(), jax.jit(gradient)(trained())
+    assert optax.tree.norm(expected) > 0.01
+    jax.tree.map(np.testing.assert_allclose, found, expected)
+
+
+def of_features(model, params, examples):
+    return sum(jnp.sin(model.features_and_logits(params, examples["x"], key)[0]).sum() for key in (None, job.KEY))
+
+
+WRAPPED = {
+    "features": (lambda model: model, of_features),
+    "rematerialised": (models.rematerialised, job.all_three),
+    "features, rematerialised": (models.rematerialised, of_features),
+    "mixed precision": (models.mixed_precision, job.all_three),  # which leaves float64 as it is
+}
+
+
+@pytest.mark.parametrize("name", cases(further=list(WRAPPED)))
+def test_a_model_that_is_traced_by_a_wrapper_has_its_derivative_after_training(name):
+    (model, examples), (wrapper, objective) = MODELS["Linen, BatchNorm"](), WRAPPED[name]
+    function = functools.partial(job.after_training, wrapper(model), job.first_of(model), examples, clients.lanes(1))
+    check_reverse(functools.partial(function, objective=objective), np.zeros(3))
+
+
+@pytest.mark.slow
+def test_disable_jit_changes_no_gradient():
+    model, examples = MODELS["Linen, BatchNorm"]()
+
+    def tested(rate):
+        work = local.sgd(models.cross_entropy(model), optax.sgd(rate), batch_size=12)
+        return job.all_three(model, local.train(work, job.first_of(model), examples, job.KEY), examples)
+
+    with jax.disable_jit():
+        found = jax.grad(tested)(0.1)
+    np.testing.assert_allclose(found, jax.jit(jax.grad(tested))(0.1), rtol=1e-9)

@@ -393,14 +393,14 @@ FAULTS = [
         "jfed/parallel/pipeline/executor.py",
         "with _reverse.for_optimizers():",
         "if True:",
-        "tests/parallel/test_transforms.py::test_the_derivatives_of_a_strategy_are_its_finite_differences -k gpipe",
+        "tests/parallel/test_transforms.py -k gpipe",
     ),
     Fault(
         "derivatives: unused buffers of a simulated pipeline enter them",
         "jfed/parallel/pipeline/executor.py",
         "is_simulated = _axis.is_simulated()",
         "is_simulated = False",
-        "tests/parallel/test_transforms.py::test_the_derivatives_of_a_strategy_are_its_finite_differences -k vmap",
+        "tests/parallel/test_transforms.py -k vmap",
     ),
     Fault(
         "derivatives: a stage loses the rules of its collectives",

@@ -79,7 +79,7 @@ def _marking() -> Iterator[None]:
 
 def marked(program: ClosedJaxpr, *operands: Any, kernels: bool = True) -> list[jax.Array]:
     """Calls a program as a marked one; without `kernels`, a CPU only avoids the operations that XLA is slow at."""
-    if not programs.can_be_called(program):
+    if not programs.can_be_called(program) or "check" in bodies.primitives(program.jaxpr):  # checkify must see those
         return jaxpr_as_fun(program)(*operands)
     return marked_call.bind(*program.consts, *operands, jaxpr=programs.with_constants_first(program), kernels=kernels)
 
