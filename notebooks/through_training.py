@@ -92,5 +92,5 @@ without_worst = ones.at[jnp.argsort(harm)[-20:]].set(0)
 print(f"accuracy {accuracy(ones):.3f} with all clients, and {accuracy(without_worst):.3f} without the worst 20")
 
 # %% [markdown]
-# A gradient pays for many numbers, as here. For four hyperparameters a grid was more accurate, and a grid is one `vmap`.
-# The page "A round is a JAX function" of the manual says what has which derivative.
+# A gradient pays for many numbers, as here. For four hyperparameters a grid was more accurate, and a grid is one
+# `vmap`. The page "A round is a JAX function" of the manual says what has which derivative.

@@ -247,7 +247,8 @@ def test_scripts_use_public_names_only(folder):
 
 MODULES = "jfed, jfed.run, jfed.algorithms, jfed.models, jfed.data, jfed.sampling, jfed.plot, jfed.report"
 FRESH = f"""
-import json, sys, time
+import gc, json, sys, time
+gc.disable()  # a full collection takes a fifth of the time, and falls to either side
 began = time.process_time()
 import jax, optax
 middle = time.process_time()
@@ -266,6 +267,6 @@ def test_importing_jfed_is_quick_starts_no_backend_and_leaves_heavy_packages_alo
         assert backends == []
         heavy = {"orbax", "matplotlib", "h5py", "rich", "tyro", "flax", "jfed.data.sets", "jfed.data.readers"}
         assert not heavy & set(modules)
-        if share < 0.5:
+        if share < 0.45:
             return
     raise AssertionError(f"importing jfed takes {share:.2f} of the time of importing jax and optax")

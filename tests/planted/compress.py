@@ -113,7 +113,7 @@ FAULTS = [
         "jfed/compress/_rounding.py",
         "        reading.is_due = True\n",
         "",
-        "tests/compress/test_transforms.py -k jit-bfloat16",
+        "tests/compress/test_transforms.py -k passed_a_transform",
     ),
     Fault(
         "scheduled sparsity: float32 adds an entry",
