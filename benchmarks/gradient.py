@@ -1,9 +1,9 @@
 """A gradient through training: 100 rounds of the 2NN with 10 of 100 unequal clients, by the clients' learning rate.
 
-Claim: it takes at most 6 forward runs and 300 MB of temporaries, and no more time or memory than the same job in plain
-JAX with `jax.checkpoint`, or in DrJAX if that is installed. All find the same derivative.
+Claim: it takes at most 6 forward runs and 300 MB of temporaries, and less time and memory than the same job in DrJAX,
+which runs if it is installed. Plain JAX with `jax.checkpoint` stands beside them.
 
-Command: python benchmarks/gradient.py  # ten minutes on two cores
+Command: python benchmarks/gradient.py  # five minutes on two cores
 
 Expected: DrJAX trains all clients of a round for as long as the longest, and keeps all their steps.
 """
@@ -44,7 +44,7 @@ def make_job(rounds: int) -> Job:
     rows = rng.integers(0, len(train["y"]), sizes.sum())
     population = data.population({name: x[rows] for name, x in train.items()}, sizes)
     cohorts = np.stack([rng.choice(CLIENTS, COHORT, replace=False) for _ in range(rounds)])
-    return jax.device_put(Job(population, cohorts, models.two_nn().init(jax.random.key(0)), test))
+    return jax.device_put(Job(population, jnp.asarray(cohorts), models.two_nn().init(jax.random.key(0)), test))
 
 
 def losses(params: Any, batch: dict, key: Any = None) -> jax.Array:
@@ -143,7 +143,7 @@ def main() -> None:
         results[name] = float(compiled[name](RATE, job))
 
     seconds = in_turns({name: functools.partial(timed, name) for name in compiled}, options.turns)
-    rows = [
+    rows: list = [
         {
             "": name,
             "seconds": f"{statistics.median(seconds[name]):.2f}",

@@ -11,6 +11,7 @@ import argparse
 import itertools
 import time
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +34,8 @@ def objective(rounds: int) -> Callable[[jax.Array], tuple[jax.Array, jax.Array]]
     population = data.by_owner(train, owner, num_classes=10)
 
     def after(logarithms: jax.Array) -> tuple[jax.Array, jax.Array]:
-        client_rate, server_rate, damping, mu = jnp.exp(logarithms)
+        numbers: Any = jnp.exp(logarithms)  # traced, where the signatures name floats
+        client_rate, server_rate, damping, mu = numbers
         optimizer = optax.chain(local.proximal(mu), optax.sgd(client_rate))
         work = local.sgd(models.cross_entropy(model), optimizer, batch_size=20)
         method = algorithms.federated(work, server=optax.sgd(server_rate, momentum=1 - damping))
@@ -72,7 +74,7 @@ def main() -> None:
         f"a grid of {len(points)}": lambda: points[int(np.nanargmin([value(point)[0] for point in points]))],
         f"{options.steps} steps along the gradient": lambda: descended(gradient, options.steps),
     }
-    rows = []
+    rows: list = []
     for name, tuned in ways.items():
         began = time.perf_counter()
         best = tuned()

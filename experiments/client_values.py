@@ -108,7 +108,7 @@ def main(config: Config) -> None:
     whole, results = experiment.over_cells("client_values", config, cells, deal=True)
     seeds = list(results.values())
     seconds = {name: sum(x[name]["seconds"] for x in seeds) for name in (GRADIENT, LEFT_OUT)}
-    rows = [
+    rows: list = [
         {
             "valued by": name,
             "cost in runs": f"{config.clients * seconds[name] / seconds[LEFT_OUT]:.1f}",

@@ -46,8 +46,8 @@ def others_than(axis_name: str | tuple[str, ...]) -> list[str]:
     return [name for name, size in compatibility.named_axes().items() if size > 1 and name not in names_of(axis_name)]
 
 
-def varies(x: jax.Array, axis_name: str | tuple[str, ...]) -> bool:
-    """Whether the type of an array says that it differs along the axis."""
+def varies(x: Tree, axis_name: str | tuple[str, ...]) -> bool:
+    """Whether an array's type, or such a type itself, says that it differs along the axis."""
     return not _varying(x).isdisjoint(names_of(axis_name))
 
 

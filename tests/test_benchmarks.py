@@ -201,3 +201,13 @@ def test_the_turns_of_loops_are_measured_and_a_loop_that_was_not_is_an_error(mon
     assert launches.counted(compiled, measured).waits == 10 + 15 + 6
     with pytest.raises(ValueError, match="not measured"):
         launches.counted(compiled)
+
+
+def test_plain_jax_finds_the_gradient_through_training():
+    rows = [line.split() for line in smoke("gradient.py").splitlines() if ", grad" in line or ", jacfwd" in line]
+    assert len(rows) >= 3 and [float(row[-1]) for row in rows] == pytest.approx([float(rows[0][-1])] * len(rows), 1e-3)
+
+
+def test_four_numbers_are_tuned_by_a_grid_and_by_their_gradient():
+    shown = smoke("hypergradients.py")
+    assert "a grid of" in shown and "along the gradient" in shown

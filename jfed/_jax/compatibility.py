@@ -88,13 +88,13 @@ def is_transformed() -> bool:
 
 
 def is_differentiated() -> bool:
-    """Whether this is called under a derivative, with no `jit` or loop between them."""
+    """Whether this is called under a derivative."""
     from jax._src import core
     from jax._src.interpreters import ad
 
-    trace = core.trace_ctx.trace
+    trace: Any = core.trace_ctx.trace
     while isinstance(trace, core.Trace) and not isinstance(trace, ad.JVPTrace | ad.LinearizeTrace):
-        trace = None if isinstance(trace, partial_eval.DynamicJaxprTrace) else getattr(trace, "parent_trace", None)
+        trace = getattr(trace, "parent_trace", None)
     return trace is not None
 
 

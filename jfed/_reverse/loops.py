@@ -83,7 +83,8 @@ class Loop:
 
         def backward(residuals: list, cotangents: list) -> list:
             of_results = replaced([None] * len(carry_varies), derivative.carry, cotangents)
-            of_operands = self._backward(derivative, stored, *jax.tree.unflatten(structure, residuals), of_results)
+            operands, steps, written = jax.tree.unflatten(structure, residuals)
+            of_operands = self._backward(derivative, stored, operands, steps, written, of_results)
             return chosen(of_operands, varies)
 
         types = linear.tangent_types(self._loop.body, derivative.carry)

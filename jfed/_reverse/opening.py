@@ -73,7 +73,7 @@ def alone(eqn: JaxprEqn) -> ClosedJaxpr:
     inputs = [Var(v.aval) for v in eqn.invars]
     results = [Var(v.aval) for v in eqn.outvars]
     like = bodies.inner(eqn)[-1].replace(effects=eqn.effects)
-    return programs.built(inputs, [eqn.replace(invars=inputs, outvars=results)], results, like, {})
+    return programs.built(inputs, [eqn.replace(invars=[*inputs], outvars=results)], results, like, {})
 
 
 def as_while(eqn: JaxprEqn) -> ClosedJaxpr:

@@ -63,7 +63,7 @@ def joined(pair: Pair, x: Tree, axis_name: Any, *axes: int) -> Tree:
 def needs_its_rule(eqn: JaxprEqn) -> bool:
     """Whether an operation is such a collective in a map without types, where its body has another transpose."""
     call = bodies.of(eqn)
-    if not isinstance(call, bodies.CustomJvp) or call.name != _applied.__name__ or compatibility.checks_types():
+    if not isinstance(call, bodies.CustomJvp) or call.name != _applied.fun.__name__ or compatibility.checks_types():
         return False
     return all(jnp.issubdtype(aval.dtype, jnp.inexact) for aval in call.body.in_avals)
 
