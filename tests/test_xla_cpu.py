@@ -62,11 +62,11 @@ def test_what_waits_for_others_stays_what_it_is(tree):
     np.testing.assert_array_equal(jax.vmap(lambda x: of(x, tree))(x[:, None])[:, 0], x)
 
 
-def test_waiting_has_no_derivative():
+def test_waiting_passes_the_derivative_of_its_array_and_none_of_what_it_waits_for():
     def of(x):
         return jnp.sum(after(x, {"a": x**2}))
 
-    assert jax.grad(of)(jnp.float32(3)) == 0 and jax.jvp(of, (jnp.float32(3),), (jnp.float32(1),))[1] == 0
+    assert jax.grad(of)(jnp.float32(3)) == 1 and jax.jvp(of, (jnp.float32(3),), (jnp.float32(1),))[1] == 1
 
 
 def test_leaves_that_lie_otherwise_are_not_waited_for():

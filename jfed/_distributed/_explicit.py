@@ -136,7 +136,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        given = mesh or (_GIVEN and _given(mesh_of((args, kwargs))))
+        given = mesh or _given_for((args, kwargs))
         context = jax.sharding.get_abstract_mesh()
         if not given or not (context.empty or context.explicit_axes):
             return function(*args, **kwargs)
@@ -159,6 +159,11 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
 
     _marks.in_place_of(function, call)
     return cast(_Function, call)
+
+
+def _given_for(arguments: Tree) -> Any:
+    """An inner function that named the meshes of this process could not be pickled."""
+    return _GIVEN and _given(mesh_of(arguments))
 
 
 def takes_mesh(factory: _Function) -> _Function:

@@ -38,4 +38,5 @@ def only_of_arguments(function: Callable) -> Callable:
 
 
 def _is_guarded() -> bool:
-    return jax.config.jax_transfer_guard_host_to_device not in (None, "allow")
+    """The explicit levels ask for every transfer, and so also for jfed's."""
+    return jax.config.jax_transfer_guard_host_to_device in ("log", "disallow")
