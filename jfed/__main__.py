@@ -57,7 +57,7 @@ _EXPERIMENTS = {
 
 def main(arguments: list[str] | None = None) -> int:
     """Runs the command or the experiment that the first argument names; returns the exit code."""
-    arguments = sys.argv[1:] if arguments is None else arguments
+    is_process, arguments = arguments is None, sys.argv[1:] if arguments is None else arguments
     scripts = _scripts()
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(_USAGE.format(count=len(scripts)))
@@ -75,8 +75,11 @@ def main(arguments: list[str] | None = None) -> int:
         is_long = name == "compare" and not {"-h", "--help"} & {*options}
         atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
         with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
+            from jfed._distributed import _sigterm
             from jfed.experiment import command
 
+            if is_process:
+                _sigterm.in_a_command()
             return getattr(command, _COMMANDS[name])(options) or 0
     name = name.removesuffix(".py").replace("-", "_")
     if name not in scripts:

@@ -65,7 +65,7 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
     """
     folder = _files.stored(folder).absolute()
     _validate.at_least_one("save", "keep", keep, "2 leaves one in reserve")
-    tree = trees.unpacked(tree)
+    tree = trees.map_packed(lambda node: node._viewed(), tree)
     tree = jax.tree.map(_stored, tree, is_leaf=_snapshots.is_snapshot)
     leaves, arrays = _pack(tree)
 
@@ -187,7 +187,7 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     loaded = workers.replaced(loaded, changed, functools.partial(_regrouped, f"restore({folder}): step {step}"), wanted)
     loaded = additions.filled_in(with_snapshots, loaded, _zeros_like)
     loaded = jax.tree.map(_restored, with_snapshots, loaded, is_leaf=_snapshots.is_snapshot)
-    return int(step), trees.map_packed(lambda node, values: node.with_values(values), packed, loaded)
+    return int(step), trees.map_packed(lambda node, values: node._taking(values), packed, loaded)
 
 
 def _as_stored(entries: list[dict[str, Any]], change: workers.Change, state: Tree) -> Tree:
@@ -237,7 +237,7 @@ def _with_bytes(like: Tree, entries: list[dict[str, Any]]) -> Tree:
 
 def _written(draft: Path, step: int, arrays: dict[str, Any]) -> dict[str, Any]:
     """Writes the arrays of all processes, and returns what the manifest says of them."""
-    if _processes.joined() == 1 and not _files.in_bucket(draft):
+    if _processes.joined() == 1 and not _files.in_bucket(draft) and not shards.is_split_and_large([*arrays.values()]):
         return {"format": _FORMAT, "files": by_orbax.save(draft, step, arrays)}
 
     def own() -> tuple:

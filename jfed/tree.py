@@ -28,6 +28,10 @@ class Packed(abc.ABC):
     def unpacked(self) -> Tree:
         """The tree."""
 
+    def _viewed(self) -> Tree:
+        """The tree, which may share the memory of this node."""
+        return self.unpacked()
+
     @abc.abstractmethod
     def shapes(self) -> Tree:
         """The types and shardings of `unpacked()`; the node's own leaves may be mere shapes."""
@@ -35,6 +39,10 @@ class Packed(abc.ABC):
     @abc.abstractmethod
     def with_values(self, tree: Tree) -> "Packed":
         """Another tree of these types, packed in the same way."""
+
+    def _taking(self, tree: Tree) -> "Packed":
+        """`with_values` for a tree with the shardings of `shapes()`, whose memory the result may share."""
+        return self.with_values(tree)
 
 
 def map_packed(function: Callable[..., Tree], tree: Tree, *others: Tree) -> Tree:

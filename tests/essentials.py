@@ -67,6 +67,8 @@ PACKAGES = {  # besides the laws
     "experiment": [
         "experiment/compare a_seed_is_the_single_run a_mistake_is_named",
         "experiment/command learns_a_table",
+        "experiment/long_runs within_two_steps",
+        "experiment/placing more_than_its_share",
     ],
     "gossip": ["gossip/methods"],
     "graphs": ["graphs/cutting"],

@@ -211,3 +211,8 @@ def test_plain_jax_finds_the_gradient_through_training():
 def test_four_numbers_are_tuned_by_a_grid_and_by_their_gradient():
     shown = smoke("hypergradients.py")
     assert "a grid of" in shown and "along the gradient" in shown
+
+
+def test_a_model_under_fsdp_keeps_to_its_shares():
+    shares = re.findall(r"(?:pretrained|resumed|scratch) +([\d.]+)", smoke("phases.py"))
+    assert len(shares) == 3 and all(0.9 < float(share) < 2 for share in shares)

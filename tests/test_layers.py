@@ -29,6 +29,7 @@ GROUND |= {
     "_stopwatch",
     "_tangents",
     "_torch",
+    "_unread",
     "_validate",
     "_xla_cpu",
 }

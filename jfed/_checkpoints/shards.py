@@ -1,4 +1,4 @@
-"""The arrays of format 3, for buckets and several processes: each process writes the shards that it holds.
+"""The arrays of format 3, for buckets, several processes and large split states: each process writes its shards.
 
 A shard is cut into *pieces*, boxes of the whole array in C order. A file `arrays/PROCESS.NUMBER` has pieces one after
 another, and the manifest says where each lies. Unlike Orbax, this needs no other process, and no file is read back.
@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from jfed._distributed import _processes
-from jfed._jax.equality.arrays import checksum
+from jfed._jax.equality.arrays import checksum, fetched
 from jfed._storage import _files
 
 _FILE = 2**26  # bytes of a file and of a piece, at most
@@ -59,6 +59,12 @@ def own_bytes(x: Any) -> int:
     return sum(shard.nbytes for _, shard in _own(x)) if _spans_processes(x) else getattr(x, "nbytes", 0)
 
 
+def is_split_and_large(arrays: Sequence[Any]) -> bool:
+    """Whether a copy of some arrays on the host would undo what splitting them over devices has gained."""
+    split = [x for x in arrays if isinstance(x, jax.Array) and not x.is_fully_replicated]
+    return sum(x.size * x.dtype.itemsize for x in split) > _FILE
+
+
 def save(step: Path, arrays: Mapping[str, Any]) -> tuple[list[Piece], dict[str, str]]:
     """Writes this process's shards below a step's folder; returns their pieces, and the SHA-256 of each file."""
     pieces: list[Piece] = []
@@ -75,7 +81,7 @@ def save(step: Path, arrays: Mapping[str, Any]) -> tuple[list[Piece], dict[str, 
         content.clear()
 
     for array, x in arrays.items():
-        for start, box in (box for first, shard in _own(x) for box in _boxes(first, np.asarray(shard))):
+        for start, box in (box for first, shard in _own(x) for box in _boxes(first, fetched(shard))):
             if len(content) + box.nbytes > _FILE:
                 write()
             pieces.append(Piece(array, start, box.shape, name(), len(content)))

@@ -14,6 +14,8 @@ from typing import Any
 from jfed._storage import _files
 
 MANIFEST = "jfed.json"
+BETWEEN = "between_rows"
+"""The subfolder with the steps that a recorded run has saved since its last row."""
 
 _STEP = re.compile(r"step_(\d{8,})")
 _LEFTOVER = re.compile(r"step_\d{8,}\.(saving|deleting|incomplete)")  # of a process that was killed
@@ -34,7 +36,7 @@ def listed(folder: Path) -> tuple[list[int], list[str]]:
     # Hidden files are those of the system, such as .DS_Store and .nfs0001.
     shown = [n for n in names if not (_LEFTOVER.fullmatch(n) or f"{n}.incomplete" in names or n.startswith("."))]
     steps = sorted(int(match[1]) for name in shown if (match := _STEP.fullmatch(name)))
-    return steps, [name for name in shown if not _STEP.fullmatch(name)]
+    return steps, [name for name in shown if not _STEP.fullmatch(name) and name != BETWEEN]
 
 
 def draft_of(folder: Path, step: int) -> Path:

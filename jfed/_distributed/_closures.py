@@ -66,7 +66,18 @@ def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tre
     return jax.tree.unflatten(jax.tree.structure(traced.out_info), results)
 
 
-def _with_arguments(program: ClosedJaxpr, donated: range, options: dict[str, Any]) -> Callable:
+def compiled(jitted: Any, *args: Any, donated: range = range(0)) -> tuple[Callable, Any]:
+    """Compiles what `call` would run; returns a function of such arguments, and its executable."""
+    traced, options = jitted.trace(*args), _scheduler.options(args)
+    program, structure = traced.jaxpr, jax.tree.structure(traced.out_info)
+    if not any(id(x) in _SPLIT for x in program.consts):
+        executable = traced.lower().compile(options)
+        return executable, executable
+    executable = _with_arguments(program, donated, options).lower(program.consts, *jax.tree.leaves(args)).compile()
+    return lambda *args: jax.tree.unflatten(structure, executable(program.consts, *jax.tree.leaves(args))), executable
+
+
+def _with_arguments(program: ClosedJaxpr, donated: range, options: dict[str, Any]) -> Any:
     known = weakref.proxy(program)  # whose constants must be freed with the model
 
     def evaluated(constants: list | None, *leaves: Any) -> list:

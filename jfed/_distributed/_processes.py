@@ -8,6 +8,7 @@ import collections
 import contextlib
 import dataclasses
 import json
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -273,7 +274,8 @@ def locked(name: str, *, wait: bool) -> Iterator[bool]:
 def _leave() -> None:
     """Unlike the default at SIGTERM, this keeps the store for the processes that still save."""
     _own.is_terminated = True  # since Python drops an exception that is raised in a finalizer
-    raise Stopped
+    if not isinstance(sys.exception(), Stopped):  # a further signal must not interrupt the way out
+        raise Stopped
 
 
 def _span() -> str:

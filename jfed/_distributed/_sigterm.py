@@ -9,6 +9,10 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 
+import jax
+
+_is_command = threading.Event()
+
 # Python does not know of a handler in C, such as that of `jax.distributed`, and would replace it by the default.
 _handler_in_c = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
 _set_handler_in_c = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p)(("PyOS_setsig", ctypes.pythonapi))
@@ -30,6 +34,11 @@ class _Handler:
         self.react()
 
 
+def in_a_command() -> None:
+    """Declares that no caller catches `Stopped`."""
+    _is_command.set()
+
+
 def may_handle() -> bool:
     """Whether this thread may set the handler of a signal."""
     return threading.current_thread() is threading.main_thread()
@@ -46,6 +55,8 @@ def handled(react: Callable[[], None], *, is_fallback: bool = False) -> Iterator
         yield
     except Stopped:
         atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)  # while JAX waits for the others to save
+        if _is_command.is_set() or jax.distributed.is_initialized():  # the process ends, also after further signals
+            before = _Handler(lambda: None, is_fallback=True)
         raise
     finally:
         if may_handle() and signal.getsignal(signal.SIGTERM) is own:

@@ -112,6 +112,15 @@ def call(jitted: Any, static: int, *args: Any, donated: range = range(0)) -> Tre
         return _closures.call(jitted, static, *args, donated=donated)
 
 
+def compiled(jitted: Any, *args: Any, donated: range = range(0)) -> tuple[Callable, Any]:
+    """Compiles what `call` would run; returns a function of such arguments, and its executable."""
+    run: Any = prepared(jitted, 0, *args, donated=donated)
+    if run is not None:
+        return lambda *args: run(*jax.tree.leaves(args)), finished(run.args[0])
+    with _stopwatch.doing("compiling"):
+        return _closures.compiled(jitted, *args, donated=donated)
+
+
 def _counted_as_compiling(jitted: Any) -> contextlib.AbstractContextManager:
     """The first call of a function, as on a mesh, returns once JAX has compiled it."""
     if not are_reused() or jitted in _called or programs.is_compiling():

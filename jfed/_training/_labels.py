@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import messages
+from jfed import messages, tree
 from jfed._programs import _nan
 from jfed._validate import BATCH, EXAMPLES, is_concrete, takes
 
@@ -213,3 +213,12 @@ def predict(apply: Callable, params: Any, batch: Any) -> jax.Array:
         return apply(params, batch["x"])
     x = batch["x"] if isinstance(batch.get("x"), Mapping) else batch
     return apply(params, x, present=batch.get("present"))
+
+
+def sum_of_real(x: Any, real: jax.Array) -> jax.Array:
+    """Sums [B, ...], or one number per example, over the rows of a batch that are no padding, [B] bool."""
+    x = tree.wide(x)
+    if x.size == 1 and x.shape[:1] != real.shape:
+        x = x.reshape(())
+    mask = real.reshape(real.shape + (1,) * (x.ndim - 1)) if x.ndim else real
+    return jnp.sum(jnp.where(mask, x, 0.0))

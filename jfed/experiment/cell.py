@@ -12,7 +12,6 @@ import numpy as np
 import optax
 
 from jfed import _validate, declare, privacy, tree
-from jfed._distributed import _processes
 from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
 from jfed._training import _declaration
@@ -348,7 +347,8 @@ def has_diverged(algorithm: Algorithm, state: Tree) -> jax.Array:
     """Whether a parameter of a state's model is not finite."""
     params = algorithm.params(state)
     leaves = jax.tree.leaves(params)
-    if jax.default_backend() == "cpu" and _validate.is_concrete(leaves) and all(map(_processes.is_here, leaves)):
+    is_whole = _validate.is_concrete(leaves) and all(getattr(x, "is_fully_replicated", True) for x in leaves)
+    if jax.default_backend() == "cpu" and is_whole:
         floats = [np.asarray(x) for x in leaves if jnp.issubdtype(x.dtype, jnp.inexact)]  # JAX would compile for each
         return jnp.asarray(not all(np.isfinite(x).all() for x in floats))
     return ~_all_finite(params)

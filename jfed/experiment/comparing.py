@@ -26,6 +26,7 @@ from jfed.experiment import _by_name, _released, _words, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import host_metrics
 from jfed.experiment._workloads.choice import Workloads
+from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
@@ -158,7 +159,7 @@ def compare(
       order: `min` if less of the metric is better, `max` if more is, or a dict of these by metric. By default it is
         what `declare.metrics` has declared, or what the name of a common metric tells.
       keep_models: True keeps the final models, for `experiment.load_model`, and the last checkpoint, from which more
-        rounds continue. By default a checkpoint of at most 64 MB is kept; False keeps none.
+        rounds continue. By default a language model and a checkpoint of at most 64 MB are kept; False keeps none.
       data_name: of the data set, for the caption.
       protocol: the clients, test examples, recipe, model and kind of result of a paper: "pfllib", "moon",
         "fl_simulator", "fedntd", "fedproto", "heterofl"; for graphs "openfgl", "fedpub", "fedgcn"; or an
@@ -190,12 +191,14 @@ def compare(
     _check_arguments(seeds, last, resume)
     if type(model) is tuple and len(model) == 2 and hasattr(model[0], "init"):  # the result of `load_model`
         model, values = model[0], {"start_from": model[1]} | values
+    train, test = corpora.listed(train), corpora.listed(test)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
     options: Values = {"job": job, "order": order, "keep_models": keep_models, "data_name": data_name}
     options |= {"protocol": protocol, "result": result, "client_state": client_state}
     options |= {name: values[name] for name in names("call") if name in values}
     with messages.collected() as doubts:
         design, options = _planning.designed(methods, settings, shared, train, options)
+        corpora.warn_of_shards(design.sources(None))
     options |= {"settings": settings, "seeds": seeds, "metric": metric, "last": last}
     options |= {"out": out, "resume": resume, "track": track}
     doubts += messages.doubts_of((train, test))

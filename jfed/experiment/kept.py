@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _offload, declare, tree
+from jfed._jax.equality.arrays import fetched
 from jfed._storage import _files, _snapshots
 from jfed.core import Population, Tree
 from jfed.experiment import _released
@@ -47,7 +48,7 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
             for path, x in tree.by_path(params).items():
                 is_short = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
                 with archive.open(f"{owner}/{path}.npy", "w", force_zip64=True) as file:
-                    np.lib.format.write_array(file, np.asarray(x, np.float32 if is_short else None))
+                    np.lib.format.write_array(file, np.asarray(fetched(x), np.float32 if is_short else None))
 
         if algorithm.personal is None or declared.global_model or declared.tested == "peers":
             add(_GLOBAL, made.global_model(state, population))

@@ -1,6 +1,7 @@
 """Runs rounds and records them in a run folder: metrics, checkpoints and bytes by client."""
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -21,6 +22,8 @@ from jfed.experiment.training import _beginning
 from jfed.experiment.training._divergence import Divergence
 from jfed.experiment.training._saver import Saver
 from jfed.experiment.training._spending import Spending
+from jfed.experiment.training._step_log import StepLog
+from jfed.experiment.training._stepwise import Between, Place, Stepwise
 from jfed.metrics import NAMED
 from jfed.privacy import _former
 from jfed.report import _doubts
@@ -46,7 +49,7 @@ def record(
     every: int = 1,
     evaluate: Callable[[Tree], dict[str, Any]] | None = None,
     description: str | None = "training",
-    streaming: dict[str, Any] | None = None,
+    streaming: dict[str, Any] | Stepwise | None = None,
     save_every: int | None = None,
     judge: Callable[[Tree], dict[str, Any]] | None = None,
     track: Callable[[dict[str, Any]], None] | None = None,
@@ -99,6 +102,7 @@ def record(
     | `paid` | to clients since the run began, of `incentives.paying` |
     | `gradient_calls` | of a client since the run began, in a comparison on a problem |
     | `trained_tokens` | since the run began, in a comparison on a corpus, which also has `tokens_per_second` |
+    | `learning_rate` | of the last step, for a strategy on a corpus |
 
     `report.costs_to` reads from these what it took to reach a target.
 
@@ -126,6 +130,7 @@ def record(
         name of a column that adds up over the run, such as `seconds`, gets the column `evaluate_seconds`.
       description: a word or two for the progress bar; None shows none.
       streaming: for a `Source`, the arguments `capacity`, `mesh` and `axis` of `run.stream`, if they are set.
+        A comparison passes the steps of a strategy, between any two of which the run then saves and stops.
       save_every: rounds between checkpoints; by default they are saved by time.
       judge: another name of `evaluate`.
       track: is given each new row, by one process; for example `report.tensorboard(folder)`, or
@@ -183,12 +188,12 @@ def record(
     spending = Spending(algorithm, sampler, population, params)
     counts: dict[str, Any] = {"ledger": ledger.empty(population.size.shape[0]), **spending.saved}
     with _doubts.kept(run.folder, writer=run.writer):
-        start, state, counts = _beginning.begun(run, algorithm, params, key, counts, client_state)
+        start, state, counts, between = _beginning.begun(run, algorithm, params, key, counts, client_state)
     sent, spending.saved = counts.pop("ledger"), counts
-    if sent_once is not None and not start:
+    if sent_once is not None and not (start or between):
         sent = ledger.add(sent, sent_once)
     donate = not (of_state or ahead) and _beginning.is_large(state) if donate is None else donate
-    if donate and not start:
+    if donate and not (start or between):
         state = _beginning.with_own_memory(state, older)
     del older
 
@@ -201,36 +206,44 @@ def record(
     row = {"round": 0, "bytes_up": 0, "bytes_down": 0, "seconds": 0.0}
     if start:
         row = _processes.by_first("rows", lambda: report.rows(run.folder)[-1])
-    if start and (start == rounds or not ahead):
+    if start and not between and (start == rounds or not ahead):
         yield row, shown_of(state)
-    if start == rounds:
+    if start == rounds and not between:
         return
     if run.writer and not start:
         _write_labels(run.folder, population)
 
-    options = {"rounds": rounds, "start": start, "every": every, "donate": donate} | (streaming or {})
+    options: dict[str, Any] = {"rounds": rounds, "start": start, "every": every, "donate": donate}
     on_device = ahead.iterate if isinstance(ahead, Together) else iterate
-    runs: Any = stream if isinstance(population, Source) else on_device
+    runs: Any = functools.partial(stream if isinstance(population, Source) else on_device, algorithm)
+    write_log = None
+    if isinstance(streaming, Stepwise):
+        place = Place(between["round"], between["call"], between["loss"]) if between else Place(start)
+        log = StepLog(run, streaming.steps_at(place))
+        runs = functools.partial(streaming.moments, log=log, place=place)
+        write_log = log.write
+    else:
+        options |= streaming or {}
     choices = _choices.of_folder(run.folder) if start else _choices.current()
     spread = (_choices.spread_of_folder(run.folder) if start else None) or _sizes.of_run(population)
     if run.writer and not start:
         side_by_side = ahead.size if isinstance(ahead, Together) else 2 if ahead else 1
         _choices.record(run.folder, choices, spread, seeds=side_by_side)
     with _sizes.using(spread):
-        moments = _choices.throughout(choices, runs(algorithm, sampler, population, state, key, **options))
+        moments = _choices.throughout(choices, runs(sampler, population, state, key, **options))
     moments = Ahead(moments) if ahead and not isinstance(ahead, Together) else moments
     model = shown_of(state) if ahead else None
     divergence = Divergence(algorithm, sampler, population, key)
     divergence.keep(start, state, params, donated=donate)
     del state  # which the first round may then free
-    began = time.monotonic() - row["seconds"]
+    began, counted = time.monotonic() - (between or row)["seconds"], start
     bar = report.progress(rounds, description or "", start=start, writer=run.writer and description is not None)
     doubts = _doubts.kept(run.folder, writer=run.writer)
     with (
         contextlib.closing(moments) if isinstance(moments, Ahead) else contextlib.nullcontext(),
         doubts as paused,
         _named_lost_process(run),
-        Saver(run.checkpoints, save_every, donated=donate, saves_first=save_first) as saver,
+        Saver(run.checkpoints, save_every, donated=donate, saves_first=save_first, before_saving=write_log) as saver,
         bar as advance,
     ):
 
@@ -245,7 +258,16 @@ def record(
         if ahead:
             yield from handed_over(row, model)
         for moment, rates in _timed(moments, start, throughput):
-            done, before = moment.round - row["round"], row
+            if isinstance(moment, Between):
+                at = moment.place._asdict() | {"row": row["round"], "seconds": time.monotonic() - began}
+                now = {"state": moment.state, "key": key, "ledger": sent, "between": at} | spending.saved
+                saver.show(moment.place.round, now, between=moment.steps)
+                if moment.place.round > counted:
+                    advance(moment.place.round - counted, **moment.shown)
+                counted = moment.place.round
+                saver.goes_on()
+                continue
+            done, before, counted = moment.round - counted, row, moment.round
             if "traffic" in moment.metrics:
                 traffic = moment.metrics["traffic"]
                 if "answered" in moment.metrics:  # by the nodes of a deployment
@@ -268,6 +290,8 @@ def record(
             divergence.see(moment, row, is_last=moment.round == rounds)
             divergence.keep(moment.round, moment.state, params, donated=donate)
             report.log(run, row)
+            if write_log is not None:
+                write_log()
             if track is not None and run.writer:
                 track(row)
             if moment.round == rounds and run.writer:
@@ -343,12 +367,19 @@ def _label_counts(population: Population | Source, size: np.ndarray) -> np.ndarr
     return np.bincount(cells, minlength=size.size * classes).reshape(size.size, classes)
 
 
-def _timed(moments: Iterator[Moment], start: int, throughput: Throughput | None) -> Iterator[tuple[Moment, dict]]:
+def _timed(moments: Iterator[Any], start: int, throughput: Throughput | None) -> Iterator[tuple[Any, dict]]:
     """Adds to each moment the rates of its rounds, if their work is known."""
     began = time.perf_counter()
     for moment in moments:
+        if isinstance(moment, Between):
+            yield moment, {}
+            continue
         rates = {}
-        if throughput is not None:
+        if "rates" in moment.metrics:  # steps time themselves, without the checkpoints between them
+            rates = dict(moment.metrics["rates"])
+            if throughput is not None:
+                rates |= throughput.rates(1, throughput.tokens / rates["tokens_per_second"]) if rates else {}
+        elif throughput is not None:
             jax.block_until_ready((moment.state, moment.metrics))
             rates = throughput.rates(moment.round - start, time.perf_counter() - began)
         elif "trained_tokens" in moment.metrics:

@@ -9,7 +9,8 @@ Source: Chowdhery et al. 2022 (PaLM, arXiv:2204.02311), appendix B.
 import functools
 import math
 import timeit
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,7 @@ from jax.sharding import Mesh
 
 from jfed import _validate, messages, tree
 from jfed._distributed import _processes
+from jfed._programs._inventory import multiplications_within
 from jfed.models.parts import Part, published
 from jfed.models.published import _quantised
 from jfed.models.published.loading import Pretrained
@@ -69,19 +71,40 @@ def throughput_of(model: Pretrained | Part, *, examples: int, length: int, mesh:
     """
     for name, value in (("examples", examples), ("length", length)):
         _validate.at_least_one("throughput_of", name, value, "count those of one round")
+    published("throughput_of", model)
+    devices = jax.local_devices()[:1] if mesh is None else list(mesh.devices.flat)
+    return of_any_model(model, examples=examples, length=length, devices=devices)
+
+
+def of_any_model(model: Any, *, examples: int, length: int, devices: Sequence[jax.Device]) -> Throughput:
+    """`throughput_of` for any language model; that of another kind takes three times the products of its program."""
+    is_published = isinstance(getattr(model, "model", model), Pretrained)
+    flops = _of_published(model, length) if is_published else _of_program(model, length)
+    is_cpu = devices[0].platform == "cpu"  # whose devices share the threads of their process
+    count = len({device.process_index for device in devices}) if is_cpu else len(devices)
+    return Throughput(examples * length, flops, count * _peak(devices[0].device_kind, is_cpu))
+
+
+def _of_published(model: Pretrained | Part, length: int) -> int:
     base, _ = published("throughput_of", model)
-    sizes, arrays = base.architecture, _quantised.by_path(base.params)
+    held = vars(base).get("params")
+    sizes = base.architecture
+    arrays = _quantised.by_path(jax.eval_shape(base.init, jax.random.key(0)) if held is None else held)
     entries = sum(math.prod(x.shape) for path, x in arrays.items() if path.startswith("block_") and x.ndim == 2)
     entries += arrays["embed/tokens/embedding"].size if sizes.head == "tokens" else 0
     flops = 6 * entries
     if isinstance(model, Part):
         own = tree.by_path(jax.eval_shape(model.init, jax.random.key(0)))
         flops = 4 * entries + sum((2 if path in model.trains else 6) * x.size for path, x in own.items() if x.ndim == 2)
-    attention = 12 * sizes.layers * sizes.heads * sizes.head_size * length
-    devices = jax.local_devices()[:1] if mesh is None else list(mesh.devices.flat)
-    is_cpu = devices[0].platform == "cpu"  # whose devices share the threads of their process
-    count = len({device.process_index for device in devices}) if is_cpu else len(devices)
-    return Throughput(examples * length, flops + attention, count * _peak(devices[0].device_kind, is_cpu))
+    return flops + 12 * sizes.layers * sizes.heads * sizes.head_size * length
+
+
+def _of_program(model: Any, length: int) -> float:
+    """Frozen matrices need no gradient of their own, which leaves two passes."""
+    params, tokens = jax.eval_shape(model.init, jax.random.key(0)), jax.ShapeDtypeStruct((1, length), jnp.int32)
+    program = jax.make_jaxpr(lambda params, x: model.apply(params, x))(params, tokens)
+    passes = 2 if isinstance(model, Part) else 3
+    return passes * 2 * sum(map(multiplications_within, program.eqns)) / length
 
 
 @functools.cache

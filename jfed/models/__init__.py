@@ -23,6 +23,7 @@ from jfed.models.published.inference import Classified, classify, complete, embe
 from jfed.models.published.loading import Pretrained, pretrained
 from jfed.models.published.peft import load_adapter
 from jfed.models.published.saving import save_adapter, save_pretrained
+from jfed.models.published.untrained import from_config
 from jfed.models.pytorch import from_state_dict, from_timm, from_torch, from_torchvision, to_state_dict, torch_loss
 from jfed.models.speed import with_cpu_kernels
 from jfed.models.submodels import with_units
@@ -60,6 +61,7 @@ __all__ = [
     "fast_convolutions",
     "fedavg_cnn",
     "fedproto_cnn",
+    "from_config",
     "from_equinox",
     "from_linen",
     "from_nnx",

@@ -52,6 +52,7 @@ from jfed.models.published.loading import Pretrained as Pretrained
 from jfed.models.published.loading import pretrained as pretrained
 from jfed.models.published.saving import save_adapter as save_adapter
 from jfed.models.published.saving import save_pretrained as save_pretrained
+from jfed.models.published.untrained import from_config as from_config
 from jfed.models.pytorch import from_state_dict as from_state_dict
 from jfed.models.pytorch import from_timm as from_timm
 from jfed.models.pytorch import from_torch as from_torch
@@ -88,14 +89,14 @@ import os
 __all__ = [
     "Classified", "DenseHead", "Layer", "Layers", "Model", "Part", "Pretrained", "adapters", "binary_cross_entropy",
     "binary_metrics", "chain", "char_gru", "char_lstm", "classifier", "classify", "complete", "conv2d", "cross_entropy",
-    "cross_entropy_of", "dense_head", "embed", "fast_convolutions", "fedavg_cnn", "fedproto_cnn", "from_equinox",
-    "from_linen", "from_nnx", "from_pair", "from_state_dict", "from_timm", "from_torch", "from_torchvision", "generate",
-    "heterofl_cnn", "lenet5", "lenet_gn", "linear", "load_adapter", "logistic_regression", "lora", "max_pool",
-    "metrics", "mixed_precision", "mlp", "mobilenet_v2", "next_word_metrics", "one_of", "only", "pfllib_cnn",
-    "pretrained", "projected", "rematerialised", "resnet", "resnet10", "resnet18", "resnet20", "resnet32", "resnet34",
-    "resnet50", "resnet56", "save_adapter", "save_pretrained", "soft_prompt", "squared_error", "standardised",
-    "tff_cnn", "to_state_dict", "together", "torch_loss", "transformer", "two_nn", "vgg11", "vgg16", "vit",
-    "with_auxiliary_loss", "with_cpu_kernels", "with_dense_head", "with_units", "word_lstm",
+    "cross_entropy_of", "dense_head", "embed", "fast_convolutions", "fedavg_cnn", "fedproto_cnn", "from_config",
+    "from_equinox", "from_linen", "from_nnx", "from_pair", "from_state_dict", "from_timm", "from_torch",
+    "from_torchvision", "generate", "heterofl_cnn", "lenet5", "lenet_gn", "linear", "load_adapter",
+    "logistic_regression", "lora", "max_pool", "metrics", "mixed_precision", "mlp", "mobilenet_v2", "next_word_metrics",
+    "one_of", "only", "pfllib_cnn", "pretrained", "projected", "rematerialised", "resnet", "resnet10", "resnet18",
+    "resnet20", "resnet32", "resnet34", "resnet50", "resnet56", "save_adapter", "save_pretrained", "soft_prompt",
+    "squared_error", "standardised", "tff_cnn", "to_state_dict", "together", "torch_loss", "transformer", "two_nn",
+    "vgg11", "vgg16", "vit", "with_auxiliary_loss", "with_cpu_kernels", "with_dense_head", "with_units", "word_lstm",
 ]
 
 def complete(

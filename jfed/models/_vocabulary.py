@@ -2,11 +2,13 @@
 
 The logits of 256 positions over 50,000 tokens take 51 MB, and a gradient needs several such arrays for each client. The
 gradient of their log-sum-exp by the last layer's input is the mean row of that layer under the softmax. One pass over
-the vocabulary computes both, as flash attention does (Dao et al. 2022, arXiv:2205.14135).
+the vocabulary computes both, as flash attention does (Dao et al. 2022, arXiv:2205.14135). If the layer itself is
+trained, the backward pass computes the logits of each chunk again.
 
 Notation: N positions, H the width, V tokens in the vocabulary.
 """
 
+import functools
 from typing import NamedTuple
 
 import jax
@@ -20,6 +22,8 @@ from jfed.models.published.forward import token_logits
 from jfed.tree import wide, wide_dtype
 
 _CHUNK = 2048  # tokens
+_MANY = 2**24  # logits
+_PARTS = 32  # of a vocabulary whose layer is trained, at least
 
 is_split = jax.make_user_context(default_value=False)
 """Whether devices will split the vocabulary of the loss that is traced now. Each then computes its logits at once."""
@@ -28,6 +32,23 @@ is_split = jax.make_user_context(default_value=False)
 @jax.tree_util.register_static
 class Precision(str):
     """The entry "precision" of a last layer: the dtype of its products under `mixed_precision`."""
+
+
+class Logits(NamedTuple):
+    """Logits over a vocabulary that are not computed yet."""
+
+    h: jax.Array  # [B, T, H], the input of the last layer
+    out: Tree  # that layer
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """That of the logits."""
+        return *self.h.shape[:-1], len(self.out["embedding"])
+
+
+def is_large(positions: int, size: int) -> bool:
+    """Whether the logits of a trained layer are worth computing twice, so that a gradient need not keep them."""
+    return size >= 4 * _CHUNK and positions * size >= _MANY
 
 
 def scores(h: jax.Array, out: Tree, y: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -59,9 +80,9 @@ class _Sums(NamedTuple):
     rows: jax.Array  # [N, H], weighted by the exponentials and by the slopes of a soft cap
 
 
-def _sums(h: jax.Array, out: Tree) -> _Sums:
+def _sums(h: jax.Array, out: Tree, most: int = _CHUNK) -> _Sums:
     size, dtype = len(out["embedding"]), wide_dtype(h)
-    chunk = min(_CHUNK, size)
+    chunk = min(most, size)
 
     def add(sums: _Sums, first: jax.Array) -> tuple[_Sums, None]:
         start = jnp.minimum(first, size - chunk)  # the last chunk overlaps the one before
@@ -94,12 +115,32 @@ def _log_sum_exp_jvp(primals: tuple, tangents: tuple) -> tuple[tuple, tuple]:
         change = jnp.sum(sums.rows / sums.exponentials[:, None] * wide(tangents[0]), 1)
         return (sums.largest + jnp.log(sums.exponentials), sums.best), (change, jnp.zeros_like(change))
 
-    def at_once(h: jax.Array, out: Tree) -> tuple[jax.Array, jax.Array]:  # the layer's own gradient is as large
+    def at_once(h: jax.Array, out: Tree) -> tuple[jax.Array, jax.Array]:  # where that takes little memory
         logits = token_logits(h, out)
         return jax.nn.logsumexp(logits, 1), logits.argmax(1).astype(logits.dtype)
 
     filled = jax.tree.map(lambda x, t: jnp.zeros_like(x) if isinstance(t, SymbolicZero) else t, primals, tangents)
-    return jax.jvp(at_once, primals, filled)
+    h, out = primals
+    if not is_large(len(h), len(out["embedding"])):
+        return jax.jvp(at_once, primals, filled)
+    chunk = min(_CHUNK, 2 ** (len(out["embedding"]) // _PARTS).bit_length() // 2)
+    sums = _sums(h, out, chunk)
+    total = sums.largest + jnp.log(sums.exponentials)
+    _, change = jax.jvp(functools.partial(_probabilities, total, chunk), primals, filled)
+    return (total, sums.best), (change, jnp.zeros_like(change))
+
+
+def _probabilities(total: jax.Array, chunk: int, h: jax.Array, out: Tree) -> jax.Array:
+    """The sum of the softmax, [N]. It is 1, and for a fixed log-sum-exp `total` it has the derivative of that."""
+
+    @jax.checkpoint
+    def add(sums: jax.Array, part: Tree) -> tuple[jax.Array, None]:
+        return sums + jnp.exp(token_logits(h, part) - total[:, None]).sum(1), None
+
+    end = len(out["embedding"]) // chunk * chunk
+    parts = jax.tree.map(lambda x: x[:end].reshape(-1, chunk, *x.shape[1:]), out)
+    sums, _ = jax.lax.scan(add, jnp.zeros_like(total), parts)
+    return sums if end == len(out["embedding"]) else add(sums, jax.tree.map(lambda x: x[end:], out))[0]
 
 
 _log_sum_exp.defjvp(_log_sum_exp_jvp, symbolic_zeros=True)

@@ -8,9 +8,10 @@ Notation: B examples in a batch, T positions in a sequence, V classes or tokens.
 """
 
 import dataclasses
+import functools
 import types
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,9 +21,10 @@ from jfed._programs import _nan
 from jfed._training import _labels
 from jfed._validate import parts, takes
 from jfed.core import Tree
-from jfed.models import _vocabulary
+from jfed.models import _last_layer, _vocabulary
 from jfed.models._inner import auxiliary
 from jfed.models._rewrites import _users
+from jfed.models._vocabulary import Logits
 from jfed.models.parts import AnyModel
 from jfed.models.published.loading import Pretrained
 from jfed.tree import wide
@@ -61,6 +63,9 @@ def cross_entropy(model: AnyModel) -> Callable:
     the loss, after `key`: [B] bool, False for padding rows of a short batch. With a key, the auxiliary losses that a
     flax module sows are added to the loss of every example.
 
+    If a batch of sequences has 2^24 logits or more, over at least 8,192 tokens, the loss goes through the vocabulary in
+    chunks and never holds them all. That needs a model which ends in a dense layer.
+
     >>> from jfed.models.model import from_pair
     >>> loss = jax.jit(cross_entropy(from_pair(lambda key: (), lambda params, x: x)))
     >>> print(loss((), {"x": jnp.zeros((4, 4)), "y": jnp.array([2, -100, -1, 4])}).round(3))
@@ -70,6 +75,7 @@ def cross_entropy(model: AnyModel) -> Callable:
     def per_example(logits: Tree, y: jax.Array) -> jax.Array:
         return cross_entropy_of(logits, y)
 
+    per_example.takes_last_layer = True  # type: ignore[attr-defined]
     return _loss(_without_logits(model), per_example)
 
 
@@ -109,7 +115,10 @@ class _Metrics:
     model: AnyModel
 
     def __call__(self, params: Tree, batch: Tree) -> dict[str, tuple[jax.Array, jax.Array]]:
-        logits = _labels.predict(_without_logits(self.model).apply, params, batch)
+        model = _without_logits(self.model)
+        predict = functools.partial(_labels.predict, model.apply, params, batch)
+        is_any = model is self.model
+        logits = _last_layer.unapplied(lambda: (predict(), ()), params, batch["y"])[0] if is_any else predict()
         nll, hit, valid = _score("metrics", logits, batch["y"])
         count = _per_example(valid)
         return {"loss": (_per_example(nll), count), "accuracy": (_per_example(hit), count)}
@@ -177,7 +186,7 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
             raise ValueError("loss(model): it is cut between parties; take its own `loss`, see split(criterion=...).")
         x = batch["x"]
         try:
-            predictions, sown = auxiliary.call(_users.call, model.apply, params, x, key)
+            predictions, sown = _predicted(model, per_example, params, batch, x, key)
         except TypeError as error:
             if not hasattr(model, "init_with_output") or "positional argument" not in str(error):
                 raise
@@ -188,12 +197,20 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
     def loss_of_real_fn(
         params: Tree, batch: Tree, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> jax.Array:
-        predictions, sown = auxiliary.call(_users.call, model.apply, params, batch["x"], key, real=real)
+        predictions, sown = _predicted(model, per_example, params, batch, batch["x"], key, real=real)
         return auxiliary.added(per_example(predictions, batch["y"]), sown)
 
     _marks.carry(model.apply, loss_fn, "independent")
     loss = loss_of_real_fn if takes(model.apply, "real") else loss_fn
     return _marks.add(loss, made_of=(model.apply, per_example))
+
+
+def _predicted(model: AnyModel, per_example: Callable, params: Tree, batch: Tree, *given: Any, **real: Any) -> tuple:
+    """The predictions for a criterion, and the auxiliary loss."""
+    predict = functools.partial(auxiliary.call, _users.call, model.apply, params, *given, **real)
+    if hasattr(per_example, "takes_last_layer") and not isinstance(model, types.SimpleNamespace):
+        return _last_layer.unapplied(predict, params, batch["y"])
+    return predict()
 
 
 def criterion_of(loss: Callable, model: AnyModel) -> Callable | None:
@@ -205,19 +222,8 @@ def criterion_of(loss: Callable, model: AnyModel) -> Callable | None:
     return criterion if apply == model.apply else None
 
 
-class _Logits(NamedTuple):
-    """Logits over a vocabulary that are not computed yet."""
-
-    h: jax.Array  # [B, T, H], the input of the last layer
-    out: Tree  # that layer
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        return *self.h.shape[:-1], len(self.out["embedding"])
-
-
 def _without_logits(model: AnyModel) -> Any:
-    """The same model; a published one that predicts tokens returns `_Logits`."""
+    """The same model; a published one that predicts tokens returns `Logits`."""
     whole = getattr(model, "model", model)
     if isinstance(whole, Pretrained) and whole.architecture.head == "none":
 
@@ -229,10 +235,10 @@ def _without_logits(model: AnyModel) -> Any:
         return types.SimpleNamespace(apply=lambda params, x, key=None: model.apply(params, x, key).swapaxes(1, 2))
     if (before := getattr(model, "before_logits", None)) is None:
         return model
-    return types.SimpleNamespace(apply=lambda params, x, key=None: _Logits(*before(params, x, key)))
+    return types.SimpleNamespace(apply=lambda params, x, key=None: Logits(*before(params, x, key)))
 
 
-def _score(where: str, logits: jax.Array | _Logits, y: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
+def _score(where: str, logits: jax.Array | Logits, y: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Computes negative log-likelihood, hit and validity of every prediction, each float32 of the shape of `y`."""
     if logits.shape[:-1] != y.shape:
         alike = y.ndim == len(logits.shape) and y.shape[:-1] == logits.shape[:-1]
@@ -244,9 +250,9 @@ def _score(where: str, logits: jax.Array | _Logits, y: jax.Array) -> tuple[jax.A
             f"label a prediction; {cure}."
         )
     y, left_out, wrong = _labels.read(where, y, logits.shape[-1])
-    if isinstance(logits, _Logits) and _vocabulary.is_split.value:
+    if isinstance(logits, Logits) and _vocabulary.is_split.value:
         logits = _vocabulary.all_logits(*logits)
-    nll, best = _vocabulary.scores(*logits, y) if isinstance(logits, _Logits) else _scores(wide(logits), y)
+    nll, best = _vocabulary.scores(*logits, y) if isinstance(logits, Logits) else _scores(wide(logits), y)
     hit = (best == y).astype(jnp.float32)
     # A factor, so that NaN reaches the gradient too; with where() a wrong label would have gradient 0. A hit uses
     # where(): it is 0 or 1, and XLA would turn the product into a where() that loses the NaN.

@@ -16,7 +16,7 @@ from jfed.models._rewrites._autocast import autocast
 from jfed.models._rewrites._segments import recomputed
 from jfed.models.interface import Model, _features_and_logits_of, head_path, with_head
 from jfed.models.parts import Part
-from jfed.models.published.loading import Pretrained
+from jfed.models.published.loading import Pretrained, fields_of
 
 PRECISIONS = ("bfloat16", "float16", "float32")
 
@@ -61,8 +61,8 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     if isinstance(model, Part):
         return dataclasses.replace(model, model=mixed_precision(model.model, dtype))
     if isinstance(model, Pretrained):
-        fields = {field.name: getattr(model, field.name) for field in dataclasses.fields(Pretrained)}
-        return MixedPretrained(**fields, precision=dtype)
+        names = [field.name for field in dataclasses.fields(Pretrained)]
+        return MixedPretrained(**{name: x for name, x in fields_of(model).items() if name in names}, precision=dtype)
     return _transformed("mixed_precision", model, functools.partial(autocast, dtype=dtype))
 
 
@@ -82,7 +82,7 @@ def rematerialised(model: Any) -> Any:
     if isinstance(model, Part):
         return dataclasses.replace(model, model=rematerialised(model.model))
     if isinstance(model, Pretrained):
-        return dataclasses.replace(model, recompute=True)
+        return type(model)(**fields_of(model) | {"recompute": True})
     return _transformed("rematerialised", model, recomputed)
 
 

@@ -28,7 +28,7 @@ from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._programs._tables import check_clients  # noqa: F401  (released under this module's name)
-from jfed._training import _linked
+from jfed._training import _labels, _linked
 from jfed._user_code import _purity
 from jfed.clients import lanes
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort
@@ -389,17 +389,8 @@ def _add(
     sums: dict[str, jax.Array], metrics: Traced, params: Tree, examples: Tree, row: jax.Array, real: jax.Array
 ) -> dict[str, jax.Array]:
     """Adds a batch to the sums [2] of totals and counts: the rows `row` [B] that `real` [B] marks."""
-
-    def over_rows(x: Any) -> jax.Array:
-        """Sums [B, ...], or one number per example, over the real examples."""
-        x = tree.wide(x)
-        if x.size == 1 and x.shape[:1] != real.shape:
-            x = x.reshape(())
-        mask = real.reshape(real.shape + (1,) * (x.ndim - 1)) if x.ndim else real
-        return jnp.sum(jnp.where(mask, x, 0.0))
-
     values = metrics(params, tree.take(examples, row), real)
-    return {name: sums[name] + jnp.stack([over_rows(x) for x in pair]) for name, pair in values.items()}
+    return {name: sums[name] + jnp.stack([_labels.sum_of_real(x, real) for x in pair]) for name, pair in values.items()}
 
 
 def _means(sums: dict[str, jax.Array]) -> dict[str, jax.Array]:

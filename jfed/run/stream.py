@@ -258,6 +258,12 @@ def _batch_maker(rows: Callable, source: Source, rounds: int) -> Callable[[int],
 
 def _window_maker(draw: Callable, source: Source, most: int, rounds: int) -> Callable[[int], Cohort | None]:
     """`t -> cohort` with only the rows to which its sampler has narrowed each client, at `most` so many."""
+    at_once, starts = _marks.of(source.load).reads_rows, np.cumsum(source.size, dtype=np.int64) - source.size
+
+    def rows_of(client: int, first: int, end: int) -> list[np.ndarray]:
+        if at_once is None:
+            return [x[first:end] for x in fetch(source, client)]
+        return jax.tree.leaves(at_once(starts[client] + np.arange(first, end)))
 
     def make(t: int) -> Cohort | None:
         if t == rounds:
@@ -265,7 +271,7 @@ def _window_maker(draw: Callable, source: Source, most: int, rounds: int) -> Cal
         cohort = jax.tree.map(np.asarray, draw(np.int32(t)))
         size = np.where(cohort.ids < len(source.size), cohort.size, 0)
         spans = zip(cohort.ids.tolist(), cohort.start, cohort.start + size, strict=True)
-        parts = [(f"client {i}", [x[first:end] for x in fetch(source, i)]) for i, first, end in spans if end > first]
+        parts = [(f"client {i}", rows_of(i, first, end)) for i, first, end in spans if end > first]
         cohort, capacity = cohort._replace(start=size.cumsum(dtype=np.int32) - size), most * len(size)
         return _send(cohort, lambda _: _block("stream", source.row, capacity, parts), source.row, capacity, None, "")
 

@@ -93,7 +93,7 @@ def test_all_formats_of_tokens_give_one_corpus(save):
         assert corpus.tokens.tolist() == TOKENS.tolist()
         assert corpus.tokens.dtype.isnative
         assert corpus.bounds.tolist() == [0, len(TOKENS)]
-        assert corpus[2:] == ((), TOKENS.max() + 1, TOKENS.max(), corpora[0].checksum, "")
+        assert corpus[2:7] == ((), TOKENS.max() + 1, TOKENS.max(), corpora[0].checksum, "")
 
 
 def test_the_files_of_nanogpt_are_recognised(save, tmp_path):
@@ -201,12 +201,6 @@ def test_all_tables_group_clients_in_order_of_appearance(save, tmp_path, monkeyp
         corpus = read(source, tokenizer="bytes", client="who")
         assert (corpus.clients, corpus.vocabulary) == (("b", "c", "a"), 256)
         assert [bytes(own).decode() for own in np.split(corpus.tokens, corpus.bounds[1:-1])] == wanted
-
-
-def test_a_folder_with_two_splits_is_doubtful(save):
-    save("train.txt", TEXT)
-    with pytest.warns(messages.DoubtfulData, match="held-out"):
-        read(save("test.txt", TEXT).parent)
 
 
 def test_the_checksum_covers_the_bounds():

@@ -28,6 +28,7 @@ def test_each_row_has_its_use():
     assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {
         "seed",
         "strict",
+        "merge_lora",
         "accept_changes",
         "retrain_changed",
         "reuse",

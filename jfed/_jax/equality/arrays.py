@@ -26,6 +26,13 @@ def checksum(array: Any) -> str:
     return f"{list(np.shape(numbers))} {crc:08x}"
 
 
+def fetched(array: Any) -> np.ndarray:
+    """An array of this process on the host, of which JAX keeps no copy there."""
+    if not isinstance(array, jax.Array) or [device.platform for device in array.devices()] == ["cpu"]:
+        return np.asarray(array)
+    return np.asarray(jax.device_put(array, may_alias=False))
+
+
 def pieces(array: Any) -> Iterator[bytes]:
     """The bytes of an array, some rows at a time.
 

@@ -124,7 +124,9 @@ def _held_by(value: Any) -> Iterable[tuple[Any, Any]]:
     if callable(value) and hasattr(value, "__wrapped__"):
         return () if hasattr(value, "cache_info") else [("", value.__wrapped__)]
     if dataclasses.is_dataclass(value):
-        return [(field.name, getattr(value, field.name, None)) for field in dataclasses.fields(value)]
+        held = getattr(value, "__dict__", None)  # `getattr` would make a field that is computed when it is first used
+        names = [field.name for field in dataclasses.fields(value)]
+        return [(name, held.get(name) if held else getattr(value, name, None)) for name in names]
     return getattr(value, "__dict__", {}).items() if _variables.package_of(value) == "jfed" else ()
 
 

@@ -3,20 +3,64 @@
 It works in blocks, and keeps a large array in the cache.
 """
 
+import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed import _validate, messages
 from jfed._storage import _files
-from jfed.data._corpus import _documents, _encoders, _store, _token_files
+from jfed.data import _splits
+from jfed.data._corpus import _documents, _encoders, _store, _token_files, _token_shards
 from jfed.data._corpus._store import Corpus
 from jfed.data._corpus._token_files import holds_tokens, validation_file
+from jfed.data._corpus._token_shards import Joined
 from jfed.data._tables import _shards
 from jfed.data.tokens import Tokenizer
 
-__all__ = ["Corpus", "holds_tokens", "read", "validation_file"]
+__all__ = ["Corpus", "has_token_shards", "holds_tokens", "read", "splits_of", "validation_file"]
+
+_SPARE = 1.01  # the factor by which a model's vocabulary may exceed its tokenizer's, for padding and added tokens
+
+
+def has_token_shards(folder: Path) -> bool:
+    """Whether a folder has files of llm.c, or numbered .npy files of tokens."""
+    if any(map(_token_files.has_header, folder.glob("*.bin"))):
+        return True
+    arrays = sorted(folder.glob("*[0-9][0-9][0-9].npy"))
+    return bool(arrays) and holds_tokens(arrays[0])
+
+
+def splits_of(source: str | os.PathLike) -> _splits.Splits:
+    """The shards of a file, a folder, a pattern or a list; the names in a folder tell their splits."""
+    paths = _splits.paths_of(source)
+    if len(paths) > 1 or not paths[0].is_dir() or holds_tokens(paths[0]) or _shards.is_saved(paths[0]):
+        splits = _splits.Splits(paths)
+        named = {_splits.split_of(Path(path.name)) for path in paths}
+        if "train" in named and named & {"validation", "test"}:
+            what = f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus"
+            messages.warn(messages.DoubtfulData, what, "Give their folder, or a pattern for the files of one split")
+    else:
+        files = _documents.shards_of(paths[0])
+        splits = _splits.by_names(paths[0], _splits.in_order(files) if holds_tokens(files[0]) else files)
+    if splits.others:
+        what = f"{source}: {len(splits.others)} files name no split and are left out, such as {splits.others[0].name}"
+        messages.warn(messages.DoubtfulData, what, "Add 'train' to their names, or give a pattern")
+    if "," not in os.fspath(source):  # a list has what its author wants
+        _check_complete([*splits.train, *splits.validation, *splits.test], is_folder=paths[0].is_dir())
+    return splits
+
+
+def _check_complete(shards: Sequence[Path], *, is_folder: bool) -> None:
+    absent = _splits.missing(shards)
+    if absent is None or os.path.exists(absent):
+        return
+    what, fix = f"{absent}: this shard is missing", "Fetch it, or list the others with commas to train without it"
+    if is_folder and holds_tokens(shards[0]):
+        raise ValueError(f"{what}. {fix}.")
+    messages.warn(messages.DoubtfulData, what, fix)
 
 
 def read(
@@ -27,18 +71,20 @@ def read(
     client: str | None = None,
     token_dtype: str | None = None,
     encoding: str | None = None,
+    separator: str | None = None,
     like: Corpus | None = None,
 ) -> Corpus:
     """Reads a file of tokens, or tokenises texts; either may be larger than memory.
 
     Args:
-      source: a .bin or .npy file of tokens, or nanoGPT's folder; a plain text, which is one document; a table or a
-        list of rows, each of which is a document; or a folder or list of such texts and tables.
+      source: a .bin or .npy file of tokens, a list of them, or nanoGPT's folder; a plain text, which is one document;
+        a table or a list of rows, each of which is a document; or a folder or list of such texts and tables.
       tokenizer: "characters" (the default), "bytes", or a `data.Tokenizer`. A file of tokens must fit its vocabulary.
       text: the column of texts, by default "text".
       client: the column of clients, whose documents are grouped in the order in which the clients first appear.
       token_dtype: of a .bin without a header: "uint8", "uint16" (the default), "uint32", "int32" or "int64".
       encoding: of text files; by default that of the byte-order mark, or UTF-8.
+      separator: joins the rows and files of a client to one document, if it is not None.
       like: a corpus that was read before, such as the training set, whose characters number these.
 
     Returns:
@@ -56,12 +102,14 @@ def read(
     for path in paths:
         if not path.exists():
             raise ValueError(f"{path}: there is no such file or folder; check the path.")
-    if len(paths) == 1 and holds_tokens(paths[0]):
+    if paths and all(map(holds_tokens, paths)):
+        if separator is not None:
+            raise ValueError(f"{paths[0]}: a file of tokens has no rows to join; leave out join_rows.")
         if client is not None:
             raise ValueError(f"{paths[0]}: a file of tokens has no column {client!r}; leave out client=.")
-        return _of_tokens(paths[0], token_dtype, _encoders.vocabulary(tokenizer, characters), characters)
+        return _of_tokens(paths, token_dtype, _encoders.vocabulary(tokenizer, characters), characters)
 
-    texts = _documents.Texts(source, paths, text=text or "text", client=client, encoding=encoding)
+    texts = _documents.Texts(source, paths, text=text or "text", client=client, encoding=encoding, separator=separator)
     if token_dtype is not None:
         raise ValueError(f"{texts.where}: token_dtype= is for .bin files; leave it out, or rename the file to .bin.")
     if like and tokenizer == "characters" and not characters:
@@ -71,12 +119,33 @@ def read(
     return _store.tokenised(texts, tokenizer, characters)
 
 
-def _of_tokens(path: Path, token_dtype: str | None, vocabulary: int, characters: str) -> Corpus:
-    tokens, scan = _token_files.read(path, token_dtype)
+def _of_tokens(paths: Sequence[Path], token_dtype: str | None, vocabulary: int, characters: str) -> Corpus:
+    path, stated = paths[0], _token_files.stated_vocabulary(paths[0])
+    tokens: Any
+    if len(paths) == 1:
+        tokens, scan = _token_files.read(path, token_dtype)
+    else:
+        tokens, scan = _token_shards.read(paths, token_dtype, vocabulary or (stated.size if stated else 0))
     if vocabulary and scan.largest >= vocabulary:
         raise ValueError(
             f"{path}: it has the token {scan.largest}, outside the tokenizer's vocabulary of {vocabulary}; give the "
             "tokenizer that wrote the file, or leave out tokenizer=."
         )
-    bounds = np.array([0, len(tokens)], np.int64)
-    return Corpus(tokens, bounds, (), vocabulary or scan.largest + 1, scan.largest, scan.checksum(bounds), characters)
+    if stated is not None and scan.largest >= stated.size and not (vocabulary and isinstance(tokens, Joined)):
+        stated = None
+    if stated is not None and vocabulary and not stated.size <= vocabulary <= stated.size * _SPARE:
+        _check_other_vocabulary(path, stated, vocabulary, token_dtype)
+    bounds, size = np.array([0, len(tokens)], np.int64), vocabulary or scan.largest + 1
+    return Corpus(
+        tokens, bounds, (), size, scan.largest, scan.checksum(bounds), characters, stated.size if stated else 0
+    )
+
+
+def _check_other_vocabulary(path: Path, stated: _token_files.Stated, vocabulary: int, token_dtype: str | None) -> None:
+    """Refuses the tokens of another tokenizer. A header counts only if the first tokens reach the end of its range."""
+    first = _token_files.mapped(path / "train.bin" if path.is_dir() else path, token_dtype)[: 2**20]
+    if stated.is_certain or 0.98 * stated.size <= first.max() < stated.size:
+        raise ValueError(
+            f"{path}: its tokens have a vocabulary of {stated.size:,} ({stated.evidence}), and the model or its "
+            f"tokenizer has {vocabulary:,}. Give the texts, or a model with the tokenizer that wrote the file."
+        )

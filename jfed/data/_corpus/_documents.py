@@ -39,28 +39,45 @@ class Texts:
     """The documents of a source, which can be read several times."""
 
     def __init__(
-        self, source: Any, paths: Sequence[Path], *, text: str, client: str | None, encoding: str | None
+        self,
+        source: Any,
+        paths: Sequence[Path],
+        *,
+        text: str,
+        client: str | None,
+        encoding: str | None,
+        separator: str | None = None,
     ) -> None:
         names = [text] if client is None else [text, client]
         self.text, self.client = text, client
-        self.where = str(paths[0]) if len(paths) == 1 else "corpus"
+        self.where = f"{paths[0]}{f' and {len(paths) - 1} more' * (len(paths) > 1)}" if paths else "corpus"
+        self._separator = separator
         self.left_out = ""  # after a whole pass, a sentence on the rows without a text
         self._asked = _cells.Asked("corpus", names, words=names, missing=(), texts=[text])
         form = _cells.Format(encoding, separator=None, decimal=".", sheet=0, column_names=None, quoted=None)
         self._form = _frames.checked("corpus", form)
-        self._files = [file for path in paths for file in _shards_of(path)]
+        self._files = [file for path in paths for file in shards_of(path)]
         self._cells = None if paths else _frames.read(source, self._asked, self._form)
         for file in self._files:
             _check_shard(file)
+        if len(self._files) > 1 and (empty := [file for file in self._files if not file.stat().st_size]):
+            what = f"{empty[0]}: it is empty ({len(empty)} of {len(self._files)} shards are)"
+            messages.warn(messages.DoubtfulData, what, "Fetch it again, or delete it")
 
     def __iter__(self) -> Iterator[Document]:
+        if self._separator is None:
+            return self._documents()
+        runs = itertools.groupby(self._documents(), lambda document: document.client)
+        return (_joined(run, self._separator) for _, run in runs)
+
+    def _documents(self) -> Iterator[Document]:
         missing, first = 0, ""
         for entry in self._entries():
             if isinstance(entry, Document):
                 yield entry
                 continue
             place, row = entry
-            if not _cells.is_blank(row[self.text]):
+            if not _cells.is_blank(row[self.text]) or (self._separator is not None and isinstance(row[self.text], str)):
                 yield self._document(place, row)
             elif not isinstance(row[self.text], str):  # empty strings are usual, as in WikiText
                 missing, first = missing + 1, first or place
@@ -77,6 +94,7 @@ class Texts:
     def digest(self) -> str:
         """A hash of the content and of how it is read, without the paths."""
         digest = hashlib.sha256(json.dumps([self.text, self.client, self._form.encoding]).encode())
+        digest.update(b"" if self._separator is None else json.dumps(["joined", self._separator]).encode())
         for file in with_progress(self._files, len(self._files), "files checked"):
             content = _token_files.remembered(file, "sha256", partial(_files.sha256, file))
             digest.update(json.dumps([_suffix(file), content]).encode())
@@ -124,13 +142,32 @@ class Texts:
         return Document(place, client, (text[start : start + BLOCK] for start in range(0, len(text), BLOCK)))
 
 
+def _joined(documents: Iterator[Document], separator: str) -> Document:
+    """One document of several, in blocks of the usual length. It must be read before the next is made."""
+    first = next(documents)
+
+    def blocks() -> Iterator[str]:
+        text = ""
+        for number, document in enumerate(itertools.chain([first], documents)):
+            text += separator * bool(number)
+            for block in document.blocks:
+                text += block
+                if len(text) >= BLOCK:
+                    yield text
+                    text = ""
+        if text:
+            yield text
+
+    return first._replace(blocks=blocks())
+
+
 def _suffix(path: Path) -> str:
     """The suffix before that of a compression."""
     is_compressed = path.suffix.lower() in (".gz", ".bz2", ".xz", ".zst")
     return (path.with_suffix("") if is_compressed else path).suffix.lower()
 
 
-def _shards_of(path: Path) -> list[Path]:
+def shards_of(path: Path) -> list[Path]:
     """A file itself, or the files of the format that takes most of a folder, since metadata often lie beside them."""
     if not path.is_dir() or _shards.is_saved(path):
         return _shards.files_of(path)
@@ -146,10 +183,6 @@ def _shards_of(path: Path) -> list[Path]:
     if others := sorted({*files} - {*shards}):
         what = f"{path}: {len(others)} of its {len(files)} files are left out, such as {others[0].name}"
         messages.warn(messages.Notice, what, "Give a list of files to choose others")
-    words = {word for file in shards for word in re.split(r"[^a-z]+", str(file.relative_to(path)).lower())}
-    if "train" in words and words & {"val", "valid", "validation", "test"} and _suffix(shards[0]) not in _TOKENS:
-        what = f"{path}: its training and held-out files are read as one corpus"
-        messages.warn(messages.DoubtfulData, what, "Name only the files of one split")
     return shards
 
 
@@ -158,7 +191,7 @@ def _check_shard(path: Path) -> None:
     if path.suffix.lower() == ".npy":
         _token_files.map_npy(path)  # which says why it holds no tokens
     if _suffix(path) in _TOKENS:
-        raise ValueError(f"{path}: tokens are read from one uncompressed file; name one, or join them in one .npy.")
+        raise ValueError(f"{path}: tokens are read uncompressed, and apart from texts; unpack it, or leave it out.")
 
 
 def _blocks(path: Path, file: TextIO) -> Iterator[str]:

@@ -17,7 +17,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 
@@ -35,13 +35,14 @@ _VERSION = 1  # part of each key; raise it when the same texts give other tokens
 class Corpus(NamedTuple):
     """All tokens of a corpus, end to end."""
 
-    tokens: np.ndarray  # [N] integers in native byte order, memory-mapped unless small
+    tokens: Any  # [N] integers in native byte order, memory-mapped unless small; or the `Joined` of large shards
     bounds: np.ndarray  # [n + 1] int64: client i has tokens[bounds[i]:bounds[i + 1]]; [0, N] without clients
     clients: Sequence[str]  # empty without clients
     vocabulary: int  # the tokenizer's size, or its model's; for a file of tokens without a tokenizer, largest + 1
     largest: int  # the largest token
     checksum: str  # of the tokens and bounds; independent of path, mtime, integer type and machine
     characters: str = ""  # for tokenizer="characters": token i is characters[i]
+    stated: int = 0  # the vocabulary that its files name, if they do
 
 
 class _Index(NamedTuple):

@@ -1,8 +1,11 @@
 """Maps and checks files of tokens: nanoGPT's raw integers, those with the header of llm.c, and NumPy's .npy."""
 
 import codecs
+import contextlib
 import hashlib
+import itertools
 import json
+import pickletools
 import re
 import tokenize
 import zlib
@@ -25,6 +28,7 @@ _BLOCK = 1_000_000  # tokens; checksums depend on it
 _SAMPLE = 2**20  # bytes from which the integer type is judged
 _HEADER = 1024  # bytes of llm.c, which start with three int32: a magic number, a version, and the number of tokens
 _WIDTHS = {20240520: (2, 4), 20240801: (4,)}  # by magic numbers; forks write uint32 under that of GPT-2
+_TOKENIZERS = {20240520: ("GPT-2's", 50257, 2), 20240801: ("Llama 3's", 128256, 4)}  # with their sizes and widths
 _SAVE = "save the tokens by np.save('tokens.npy', tokens)"
 _OTHER_FILES = {
     b"PK\3\4": f"a ZIP archive, as torch.save writes it; load it, and {_SAVE}",
@@ -45,6 +49,14 @@ class Scan(NamedTuple):
     def checksum(self, bounds: np.ndarray) -> str:
         """The checksum of the tokens together with the bounds of their clients."""
         return hashlib.sha256(self.digest.encode() + bounds.astype("<i8").tobytes()).hexdigest()
+
+
+class Stated(NamedTuple):
+    """The vocabulary that a file of tokens is said to have."""
+
+    size: int
+    evidence: str
+    is_certain: bool  # forks of llm.c write the tokens of other vocabularies under its headers
 
 
 def holds_tokens(path: Path) -> bool:
@@ -68,22 +80,57 @@ def validation_file(path: Path) -> Path | None:
 
 def read(path: Path, token_dtype: str | None) -> tuple[np.ndarray, Scan]:
     """Returns the checked tokens [N] of a path that `holds_tokens`, and their scan."""
-    if token_dtype is not None and token_dtype not in _DTYPES:
-        raise ValueError(f"token_dtype={token_dtype!r}: choose one of {', '.join(_DTYPES)}.")
     path = path / "train.bin" if path.is_dir() else path
-    tokens = _map(path, token_dtype)
-    if not len(tokens):
-        raise ValueError(f"{path}: it has no tokens; write or fetch it again.")
+    tokens: np.ndarray = mapped(path, token_dtype)
     if tokens.nbytes <= SMALL:
         tokens = np.array(tokens, tokens.dtype.newbyteorder("="))
     elif not tokens.dtype.isnative:
         raise ValueError(f"{path}: its byte order is not this machine's; load it, and save tokens.astype('uint32').")
-    result = scan_file(path, tokens)
+    return tokens, checked(path, scan_file(path, tokens))
+
+
+def mapped(path: Path, token_dtype: str | None) -> np.memmap:
+    """Maps a file of at least one token."""
+    if token_dtype is not None and token_dtype not in _DTYPES:
+        raise ValueError(f"token_dtype={token_dtype!r}: choose one of {', '.join(_DTYPES)}.")
+    tokens: Any = _map(path, token_dtype)
+    if not len(tokens):
+        raise ValueError(f"{path}: it has no tokens; write or fetch it again.")
+    return tokens
+
+
+def checked(path: Path, result: Scan) -> Scan:
+    """The scan of a file, unless it shows numbers that are no tokens."""
     if result.smallest < 0:
         raise ValueError(f"{path}: it has the negative token {result.smallest}; save it without padding and masks.")
     if result.largest > _LARGEST:
         raise ValueError(f"{path}: it has the token {result.largest}, above the limit of {_LARGEST}; write it again.")
-    return tokens, result
+    return result
+
+
+def has_header(path: Path) -> bool:
+    """Whether a file begins as those of llm.c do."""
+    return path.is_file() and int.from_bytes(_files.part(path, 0, 4), "little") in _WIDTHS
+
+
+def stated_vocabulary(path: Path) -> Stated | None:
+    """What the header of llm.c, or nanoGPT's meta.pkl beside the file, says about the tokenizer that wrote it."""
+    path = path / "train.bin" if path.is_dir() else path
+    if has_header(path):
+        magic, _, count = np.frombuffer(_files.part(path, 0, 12).ljust(12, b"\0"), "<i4").tolist()
+        name, size, width = _TOKENIZERS[magic]
+        return (
+            Stated(size, f"its header names {name}", False) if path.stat().st_size == _HEADER + count * width else None
+        )
+    meta = path.with_name("meta.pkl")
+    if path.name not in ("train.bin", "val.bin") or not meta.is_file():
+        return None
+    with contextlib.suppress(ValueError):  # its operations are only listed, since loading would run them
+        values = (value for code, value, _ in pickletools.genops(_files.part(meta, 0, 256)) if "PUT" not in code.name)
+        after = itertools.dropwhile(lambda value: value != "vocab_size", values)
+        size = next((value for value in after if isinstance(value, int)), 0)
+        return Stated(size, f"{meta.name} beside it says so", True) if size else None
+    return None
 
 
 def scan(tokens: np.ndarray) -> Scan:

@@ -313,6 +313,8 @@ def _plain(plan: Blueprint, own_model: Any) -> Any:
             return _plain(plan._replace(parties=None, shape=(features,), outputs=outputs), None)
 
         return parties.model_of(parties.Parties(*plan.parties), plan.outputs, network_of)
+    if plan.of_corpus and pretrained.is_untrained(plan.name):
+        return pretrained.untrained(str(plan.name), plan.outputs, plan.shape[0])
     if plan.name is not None:
         return (
             pretrained.loaded(plan.name)

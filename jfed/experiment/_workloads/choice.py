@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from jfed import _marks, graphs, messages
+from jfed import _marks, _validate, graphs, messages
 from jfed.experiment import _by_name, _vertical, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import (
@@ -234,13 +234,18 @@ class Workloads:
         workload = self._memo.once(("workload", *request), lambda: self._new(request))
         return self._memo.once(("pooled", workload), workload.pooled) if pooled else workload
 
+    def _merges_lora(self) -> bool:
+        merges = _by_name.meant("merge_lora", self._call.get("merge_lora", True), True)
+        _validate.flags("compare", merge_lora=merges)
+        return merges
+
     def _new(self, request: Request) -> Workload:
         request = request if self._is_convex or request.data.text else labels.numbered(request)
         request, at_server = server_data.held_out(request)
         if isinstance(request.options["train"], Workload):
             workload = _ready_made(request)
         elif request.data.text is not None:
-            workload = text.workload(request)
+            workload = text.workload(request, merges_lora=self._merges_lora())
         elif request.values.get("devices") is not None:
             workload = batches.workload(request)
         elif self._is_convex:

@@ -13,7 +13,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints, parties
 from jfed.experiment._workloads.blueprints import Blueprint, Task
 from jfed.experiment._workloads.clients import examples_of
-from jfed.experiment._workloads.data import labels, pytorch
+from jfed.experiment._workloads.data import labels, pretrained, pytorch
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.scenario.reading import classes_of_tasks
 from jfed.experiment.options import OPTIONS, STANDARDISE
@@ -30,7 +30,8 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     if source.text is not None:
         if standardises(options):
             raise ValueError("compare(standardise=True): tokens have no mean. Leave it out.")
-        plan = blueprints.for_corpus(options["model"], source.text.train.length, source.text.vocabulary)
+        stated = source.text.stated if pretrained.is_untrained(options["model"]) else 0
+        plan = blueprints.for_corpus(options["model"], source.text.train.length, max(source.text.vocabulary, stated))
         return _with_arithmetic(plan, options, builds_own_model), Task.CLASSES
     has_own_metrics = options.get("metrics") is not None or options.get("evaluate") is not None
     regression = not has_own_metrics and blueprints.is_regression(train, has_loss="loss" in options)

@@ -39,12 +39,18 @@ class Extras:
       throughput: returns the work of a round as `record` takes it.
       check_memory: refuses a run that cannot fit.
       steps_at_once: those for which a round calls its strategy once.
+      stepwise: runs these calls one by one, if its runs stream their batches.
+      first_state: `key of the model -> state`, if it makes the model where the state needs it.
+      final_model: `state -> params` that may share the state's memory, if `global_model` would copy them.
     """
 
     stream: Callable[[int, bool], tuple[Sampler, Population | Source]] | None = None
     throughput: Callable[[], Any] | None = None
     check_memory: Callable[[], None] | None = None
     steps_at_once: int = 1
+    stepwise: Any = None
+    first_state: Callable[[jax.Array], Tree] | None = None
+    final_model: Callable[[Tree], Tree] | None = None
 
 
 class Made(NamedTuple):
@@ -154,6 +160,7 @@ class Workload:
       has_public_data: whether some examples are declared public.
       has_own_batches: whether it draws the batches itself, and so takes no sampler.
       keeps_checkpoint: whether a run keeps its last checkpoint by default, however large that is.
+      keeps_weights: whether a run keeps the model that its table reports, unless the user keeps no models.
       holds_state_once: whether rounds reuse the memory of a large state even if a user's `evaluate` has seen it.
       start: `seed -> (params, key)`, if its runs begin otherwise than by the key of their seed.
       origin: says which model `start` returns, if that has been trained before.
@@ -190,6 +197,7 @@ class Workload:
     has_public_data: bool = False
     has_own_batches: bool = False
     keeps_checkpoint: bool = False
+    keeps_weights: bool = False
     holds_state_once: bool = False
     start: Callable[[int], tuple[Tree, jax.Array]] | None = None
     origin: Origin | None = None
@@ -235,8 +243,9 @@ class Workload:
         """Whether all processes train each run of a method together."""
         return False
 
-    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> None:
-        """Writes the model of a finished run for other libraries, unless the user keeps no models."""
+    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> bool:
+        """Writes the model of a finished run for other libraries, and returns whether it has."""
+        return False
 
     def head(self, keep: bodies.Kinds = ()) -> Callable[[str], bool]:
         """Tells whether the path of a parameter belongs to the model's head; `keep` is that of `head_of`."""

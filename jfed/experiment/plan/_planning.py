@@ -8,7 +8,7 @@ from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _cells, _design, _handed_on, _local_only, _routing
+from jfed.experiment.plan import _accumulation, _cells, _design, _handed_on, _local_only, _routing
 from jfed.experiment.plan._design import Design
 
 
@@ -27,7 +27,7 @@ def designed(
     Returns:
       The design, and the options of the whole call with `train` and `test`.
     """
-    design = _routing.with_dp_fedavg(_design.design(methods, settings, shared))
+    design = _routing.with_dp_fedavg(_accumulation.in_own_terms(_design.design(methods, settings, shared)))
     design, options = _routing.with_call_options(design, options, reader_options(*design.sources(train)))
     return design, options | {"train": train, "test": shared.get("test")}
 

@@ -189,6 +189,19 @@ def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:
     return factor
 
 
+def rate_at(values: Values) -> Callable[[int], float] | None:
+    """`steps completed -> learning rate` of a strategy with these values; None if its optimizer is given whole."""
+    rate, warmup, decay = values.get("learning_rate"), values.get("warmup"), values.get("lr_schedule")
+    if rate is None or any(isinstance(values.get(name), optax.GradientTransformation) for name in options.OPTIMIZER):
+        return None
+
+    def rate_fn(done: int) -> float:
+        factor = _schedule(warmup, decay, values["rounds"] * values["local_steps"])
+        return float((rate(done) if callable(rate) else rate) * factor(done))
+
+    return rate_fn
+
+
 def _with_steps(work: Any, steps: int) -> ClientWork:
     """A work in which every client takes so many steps, through as many epochs as that needs."""
     return work._replace(

@@ -22,7 +22,7 @@ from jfed.experiment.options import OPTIMIZER, OPTIONS, YIELDING, names
 from jfed.experiment.plan._design import Design, merged_lists
 
 _LISTS = names("cell", kind="list")
-_CHANGE_NO_RESULT = (*names(saved=False), "keep_models", "data_name")
+_CHANGE_NO_RESULT = (*names(saved=False), "keep_models", "merge_lora", "data_name")
 _OF_STRATEGIES = {"optimizer", "accumulate", "all_reduce", "outer_rate", "outer_momentum", "tensor"}  # these yield too
 
 

@@ -1,24 +1,47 @@
 """Makes the state with which a recorded run begins or resumes, without holding the states of clients twice."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import checkpoint, report, tree
+from jfed import checkpoint, messages, report, tree
+from jfed._checkpoints import steps
+from jfed._distributed import _processes
 from jfed._offload.files import remove_abandoned
 from jfed._storage import _files
 from jfed.core import Algorithm, Tree
+from jfed.report._cells import last_round
 from jfed.run.client_state import init, of_clients
 
 _LARGE = 2**26  # bytes of a state whose second copy costs more than it gains: checkpoints beside rounds, and at Ctrl-C
 
 
+class Beginning(NamedTuple):
+    """Where a run begins.
+
+    Attributes:
+      round: that of its last row, or 0.
+      state: at that row, or else at `between`.
+      counts: what the host counts.
+      between: the entries of `BETWEEN`, if its last checkpoint lies after that row.
+    """
+
+    round: int
+    state: Tree
+    counts: dict
+    between: dict[str, Any] | None = None
+
+
+BETWEEN = {"row": 0, "round": 0, "call": 0, "loss": np.zeros((), np.float32), "seconds": 0.0}
+"""What a checkpoint between two rows holds under "between": the round of the last row, its `Place`, and its time."""
+
+
 def begun(
     run: report.Run, algorithm: Algorithm, params: Tree, key: jax.Array, counts: dict, client_state: str
-) -> tuple[int, Tree, dict]:
+) -> Beginning:
     """Finds where a run begins.
 
     Args:
@@ -30,21 +53,49 @@ def begun(
       client_state: as in `record`.
 
     Returns:
-      The rounds completed, the state and the counts: of the last checkpoint, if there is one.
+      The first state, or that of the last checkpoint.
     """
     if run.writer and not _files.in_bucket(run.folder):
         remove_abandoned(run.folder, of_any_machine=True)  # a requeued job may come to another machine
     state = init(algorithm, params, client_state=in_folder(client_state, run.folder))
-    if checkpoint.latest(run.checkpoints) is None:
-        return 0, state, counts
-    state = jax.tree.map(_without_values, state)
-    start, saved = checkpoint.restore(run.checkpoints, {"state": state, "key": key} | counts)
+    is_between = _processes.by_first("checkpoints", lambda: _has_checkpoint_between(run))
+    if not is_between and checkpoint.latest(run.checkpoints) is None:
+        return Beginning(0, state, counts)
+    like = {"state": jax.tree.map(_without_values, state), "key": key} | counts
+    del state
+    if is_between:
+        _, saved = checkpoint.restore(run.checkpoints / steps.BETWEEN, like | {"between": BETWEEN})
+        start = saved["between"]["row"]
+        if _processes.by_first("checkpoints", lambda: _removed_if_outdated(run, saved["between"])):
+            del saved
+            return begun(run, algorithm, params, key, counts, client_state)
+    else:
+        start, saved = checkpoint.restore(run.checkpoints, like)
     if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
         raise ValueError(
             f"record({run.folder}): its checkpoint was made with another key; resume with that key, "
             "or choose another folder."
         )
-    return start, saved["state"], {name: saved[name] for name in counts}
+    return Beginning(start, saved["state"], {name: saved[name] for name in counts}, saved.get("between"))
+
+
+def _has_checkpoint_between(run: report.Run) -> bool:
+    """Whether there is an intact checkpoint between two rows; later, damaged ones are removed."""
+    folder = run.checkpoints / steps.BETWEEN
+    while listed := steps.listed(folder)[0]:
+        if checkpoint.is_intact(folder, listed[-1]):
+            return True
+        messages.note(f"{run.folder} has a damaged checkpoint, so it trains the steps until {listed[-1]} again")
+        steps.remove(folder, listed[-1])
+    return False
+
+
+def _removed_if_outdated(run: report.Run, between: dict[str, Any]) -> bool:
+    """Removes the checkpoints between rows if their row is lost, or a run was killed as it saved a later row."""
+    if between["row"] <= last_round(run.folder) and between["round"] >= (checkpoint.latest(run.checkpoints) or 0):
+        return False
+    _files.remove_folder(run.checkpoints / steps.BETWEEN)
+    return True
 
 
 def in_folder(client_state: str, folder: Path) -> str:
@@ -68,9 +119,12 @@ def is_large(state: Tree) -> bool:
 def with_own_memory(state: Tree, older: list[jax.Array]) -> Tree:
     """Copies the arrays of a first state that may share their memory, so that rounds can reuse it.
 
-    Only client states that `init` has just made, and so are not among the `older` arrays, are known to share none.
+    Only client states and shards that `init` has just made, and so are not among the `older` arrays, are known to
+    share none.
     """
-    own = {id(x) for x in of_clients(state)} - {id(x) for x in older}
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, tree.Packed))
+    packed = jax.tree.leaves([node for node in nodes if isinstance(node, tree.Packed)])
+    own = {id(x) for x in (*of_clients(state), *packed)} - {id(x) for x in older}
 
     def one(x: Any) -> Any:
         if id(x) not in own:

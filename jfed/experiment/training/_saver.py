@@ -5,21 +5,22 @@ import copy
 import signal
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jfed import _machine, _offload, _stopwatch, checkpoint, messages
-from jfed._checkpoints import shards
+from jfed._checkpoints import shards, steps
 from jfed._distributed import _processes, _sigterm
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment.training._beginning import is_large
 from jfed.run.client_state import of_clients, to_save
-from jfed.tree import unpacked
+from jfed.tree import map_packed
 
 _PAUSE = 10.0  # seconds between two checkpoints, at least
 _FIRST_PAUSE = 60.0  # seconds before the first, at most
@@ -27,6 +28,14 @@ _ROOM = 0.25  # of the host's memory may be taken by the copies of a state
 _ACCELERATORS = 8  # of a host, which may each have a process
 _SHARE = 0.1  # of the time, at most, is spent on writing checkpoints
 _RATE = 5e7  # bytes that are taken to be written in a second, until a checkpoint has been timed
+
+
+class _Shown(NamedTuple):
+    """A state that may be saved."""
+
+    round: int  # completed
+    tree: Tree
+    steps: int | None  # of the optimizer, if it lies between two rows
 
 
 class Saver:
@@ -38,17 +47,30 @@ class Saver:
     rounds have deleted that, the first Ctrl-C waits for them, and saves their state.
 
     After SIGTERM to any process, all save the next state that they are shown, and stop.
+
+    A state between two rows goes to a subfolder, which the checkpoint of the next row replaces.
     """
 
-    def __init__(self, folder: Path, every: int | None, *, donated: bool = False, saves_first: bool = True):
-        self._folder, self._every, self._donated = folder, every, donated
+    def __init__(
+        self,
+        folder: Path,
+        every: int | None,
+        *,
+        donated: bool = False,
+        saves_first: bool = True,
+        before_saving: Callable[[], None] | None = None,
+    ):
+        """`before_saving` is given for a run that shows each of its steps, and writes its log."""
+        self._folder, self._every, self._donated, self._before_saving = folder, every, donated, before_saving
+        self._next_stop = "evaluation" if before_saving is None else "step"
+        self._saved_at = "its last checkpoint"
         self._thread = ThreadPoolExecutor(1, _processes.thread_name("checkpoint"))
         self._writing: Future[None] | None = None
         self._saved: int | None = None
         self._saves_first = saves_first
         self._began = time.monotonic()
         self._next = self._began + _PAUSE
-        self._unsaved: tuple[int, Tree] | None = None
+        self._unsaved: _Shown | None = None
         self._is_interrupted = self._is_terminated = self._is_paused = self._has_stopped = False
         self._sigterm = _sigterm.handled(self._terminate)
 
@@ -63,7 +85,7 @@ class Saver:
             # With several processes the others may not have been interrupted, and would not take part in saving.
             left = kind is not None and not issubclass(kind, Exception) and _processes.count() == 1
             if left and self._unsaved is not None and not sys.is_finalizing():
-                self._save(*self._unsaved)
+                self._save(self._unsaved)
             self._wait()
         finally:
             self._thread.shutdown()
@@ -72,24 +94,29 @@ class Saver:
         if came_after_last_row and kind in (None, GeneratorExit):
             signal.raise_signal(signal.SIGTERM)
 
-    def show(self, step: int, tree: Tree, *, must: bool = False) -> None:
-        """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk."""
+    def show(self, step: int, tree: Tree, *, must: bool = False, between: int | None = None) -> None:
+        """Saves `tree` as `step` if a checkpoint is due; with `must`, always, and returns once it is on disk.
+
+        `between` are the optimizer steps of a state that has no row.
+        """
+        shown = _Shown(step, tree, between)
         self._stop_deferring()
         if self._is_interrupted:
-            self._unsaved = step, tree
+            self._unsaved = shown
             raise KeyboardInterrupt
         stops, is_early = _processes.any_of(
             self._is_terminated or _processes.any_stopped(), not self._is_due(step, tree)
         )
         if stops:
-            self._unsaved = step, tree
+            self._unsaved = shown
             self._stop()
-        if must or (self._saves_first and self._saved is None):  # so that a state that cannot be saved shows early
-            self._save(step, tree)
+        is_first = self._saves_first and self._saved is None and between is None
+        if must or is_first:  # so that a state that cannot be saved shows early
+            self._save(shown)
         elif not is_early:
-            self._save(step, tree, behind=not any(_processes.any_of(not self._has_room(tree))))
+            self._save(shown, behind=not any(_processes.any_of(not self._has_room(tree))))
         else:
-            self._unsaved = step, tree
+            self._unsaved = shown
 
     def pauses(self) -> None:
         """Notes that the caller of the run goes on, who may never ask for another row."""
@@ -112,23 +139,23 @@ class Saver:
         if self._is_paused:
             self._stop()
         if not self._is_terminated and _processes.index() == 0:
-            _say("SIGTERM; stopping after the next evaluation, to save the run")
+            _say(f"SIGTERM; stopping after the next {self._next_stop}, to save the run")
         self._is_terminated = True
 
     def _stop(self) -> None:
         self._is_paused, self._is_terminated = False, True
         if self._unsaved is not None:
-            self._save(*self._unsaved)
+            self._save(self._unsaved)
         self._wait()
         if _processes.index() == 0:
-            _say(f"{self._folder.parent} is saved at round {self._saved}; --resume continues it")
+            _say(f"{self._folder.parent} is saved at {self._saved_at}; --resume continues it")
         self._has_stopped = True
         raise _sigterm.Stopped
 
     def _defer(self, *_: object) -> None:
         self._stop_deferring()
         self._is_interrupted = True
-        _say("stopping after the next evaluation, to save the run; Ctrl-C again stops now")
+        _say(f"stopping after the next {self._next_stop}, to save the run; Ctrl-C again stops now")
 
     def _stop_deferring(self) -> None:
         if signal.getsignal(signal.SIGINT) == self._defer:
@@ -146,26 +173,38 @@ class Saver:
         return time.monotonic() >= self._next
 
     def _has_room(self, tree: Tree) -> bool:
-        """Whether a copy fits on the host. On a CPU, client states that are held once are not copied."""
+        """Whether a copy fits on the host. A split model, and on a CPU client states that are held once, get none."""
         arrays = [x for x in of_clients(tree) if isinstance(x, jax.Array)]
         if self._donated and jax.default_backend() == "cpu" and is_large(arrays):
+            return False
+        if shards.is_split_and_large(jax.tree.leaves(tree)):
             return False
         neighbours = min(_processes.joined(), max(_ACCELERATORS // jax.local_device_count(), 1))
         return neighbours * _own_bytes(tree) <= _ROOM * _machine.host_memory()
 
     @_stopwatch.doing("saving")
-    def _save(self, step: int, tree: Tree, *, behind: bool = False) -> None:
+    def _save(self, shown: _Shown, *, behind: bool = False) -> None:
         self._wait()
-        self._saved, self._unsaved = step, None
-        tree = unpacked(tree)  # in this thread, which alone starts programs on the devices
+        if self._before_saving is not None:
+            self._before_saving()
+        self._saved, self._unsaved = shown.round, None
+        self._saved_at = f"round {shown.round}" if shown.steps is None else f"step {shown.steps}"
+        # In this thread, which alone starts programs on the devices.
+        tree = map_packed(lambda node: node._viewed(), shown.tree)
         if behind:
-            self._writing = self._thread.submit(self._write, step, _on_host(tree))
+            self._writing = self._thread.submit(self._write, shown._replace(tree=_on_host(tree)))
         else:
-            self._write(step, to_save(tree) if self._donated and not _files.in_bucket(self._folder) else tree)
+            is_released = self._donated and not _files.in_bucket(self._folder)
+            self._write(shown._replace(tree=to_save(tree) if is_released else tree))
 
-    def _write(self, step: int, tree: Tree) -> None:
-        began = time.monotonic()
-        checkpoint.save(self._folder, step, tree)
+    def _write(self, shown: _Shown) -> None:
+        began, between = time.monotonic(), self._folder / steps.BETWEEN
+        if shown.steps is not None:
+            checkpoint.save(between, max(shown.steps, 1 + (checkpoint.latest(between) or 0)), shown.tree)
+        else:
+            checkpoint.save(self._folder, shown.round, shown.tree)
+            if self._before_saving is not None and _processes.index() == 0:
+                _files.remove_folder(between)
         now = time.monotonic()
         self._next = now + max(_PAUSE, (now - began) / _SHARE)
 

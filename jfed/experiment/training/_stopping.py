@@ -26,12 +26,12 @@ def ends(rows: Rows, cell: Cell, metric: str, order: Callable) -> bool:
     value = rows[-1].get(metric)
     if cell.stop and cell.target is not None and _is_finite(value) and order(value, cell.target) == value:
         return True
-    return cell.patience is not None and since_best(rows, metric, order) >= cell.patience
+    return cell.patience is not None and since_best(rows, f"validation_{metric}", order) >= cell.patience
 
 
-def since_best(rows: Rows, metric: str, order: Callable) -> int:
-    """The number of evaluations after the first one that is best on validation data; all, if none is finite."""
-    scores = [row.get(f"validation_{metric}") for row in rows]
+def since_best(rows: Rows, column: str, order: Callable) -> int:
+    """The number of evaluations after the first one that is best in a column; all, if none is finite."""
+    scores = [row.get(column) for row in rows]
     finite = [place for place, score in enumerate(scores) if _is_finite(score)]
     return len(rows) - 1 - order(finite, key=scores.__getitem__, default=-1)
 

@@ -17,11 +17,12 @@ from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed._training import _declaration
 from jfed.clients.sharded import over_devices
-from jfed.core import Population, Tree
+from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion, secret
 from jfed.experiment._workloads.evaluation import examples_by_client
+from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.recording import fairness, record
@@ -157,7 +158,9 @@ class Seeds:
         """Trains a seed where `place` puts its arrays; the progress bar is for the seeds `shown`, if there are any."""
         cell, goal = self._cell, self._goal
         _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
-        examples, start = place(self._room.padded(*cell.clients.of_seed(seed))), place(_start(own, cell, seed))
+        examples = place(self._room.padded(*cell.clients.of_seed(seed)))
+        first_state = extras_of(self._parts).first_state if cell.workload.start is None else None
+        start = _in_place(cell, seed, first_state) if first_state else _Start(*place(_start(own, cell, seed)))
         bar = f"{self._title}, {_words_for(shown)}" if shown else None
         yield from _train_seed(own, cell, self._parts, examples, start, goal, bar, seed=seed, ahead=ahead)
 
@@ -165,6 +168,20 @@ class Seeds:
 def unfinished(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal) -> list[int]:
     """Those of some seeds that have to train."""
     return [seed for seed in seeds if not is_done(seed_folder(run.folder, seed), cell, goal)]
+
+
+class _Start(NamedTuple):
+    """What a run begins with."""
+
+    params: Tree  # only their shapes if there is a `state_of`
+    key: jax.Array  # of its rounds
+    state_of: Callable[[Tree], Tree] | None = None  # in place of the algorithm's `init`
+
+
+def _in_place(cell: Cell, seed: int, first_state: Callable[[jax.Array], Tree]) -> _Start:
+    """The start of a run whose state alone holds the initial model, with the keys of `initial`."""
+    init_key, run_key = jax.random.split(jax.random.key(seed))
+    return _Start(jax.eval_shape(cell.model.init, init_key), run_key, lambda params: first_state(init_key))
 
 
 def _start(run: report.Run, cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
@@ -192,7 +209,7 @@ def _train_seed(
     cell: Cell,
     parts: Made,
     examples: Padded,
-    start: tuple[Tree, jax.Array],
+    start: _Start,
     goal: Goal,
     title: str | None,
     *,
@@ -203,13 +220,13 @@ def _train_seed(
     keeps = goal.keep_models or (run.folder / kept.FILE).exists()
     by_default = sys.maxsize if cell.workload.keeps_checkpoint else _SMALL_STATE
     most = sys.maxsize if keeps else by_default if goal.keep_models is None else 0
-    (trained_on, population, test), (params, key) = examples, start
+    (trained_on, population, test), (params, key, state_of) = examples, start
     shapes = jax.eval_shape(parts.algorithm.init, params)
     keeps_last = tree.nbytes(shapes) <= most and most > 0
     sampler, source = parts.trained_on(trained_on, seed)
     rows = record(
         run,
-        parts.algorithm,
+        parts.algorithm if state_of is None else parts.algorithm._replace(init=state_of),
         sampler,
         source,
         params,
@@ -218,34 +235,38 @@ def _train_seed(
         every=cell.every,
         evaluate=lambda state: parts.evaluation.means(state, test, population),
         of_state=True,
-        client_state=goal.client_state,
+        streaming=extras_of(parts).stepwise,
+        client_state=goal.client_state if state_of is None else "device",
         donate=not ahead and _donates(cell, shapes),
         sent_once=traffic_of_test(cell, parts, population),
         throughput=parts.throughput(),
-        save_first=cell.workload.keeps_checkpoint and keeps_last,
+        save_first=cell.workload.keeps_checkpoint and keeps_last and extras_of(parts).stepwise is None,
         save_last=keeps_last,
         description=title,
         ahead=ahead,
     )
     order, so_far = goal.order or max, list[dict[str, Any]]()
-    keeps_best = bool(keeps) and cell.patience is not None
+    keeps_weights = keeps or (cell.workload.keeps_weights and goal.keep_models is None)
+    is_validated = cell.patience is not None or (cell.workload.keeps_weights and goal.result == "validation")
+    chooses = is_validated or (cell.workload.keeps_weights and goal.result == "best")
+    chosen_by, keeps_best = f"validation_{goal.metric}" if is_validated else goal.metric, keeps_weights and chooses
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
-            so_far = _with_row(so_far, row, run) if cell.patience else [row]
-            if keeps_best and row["round"] and not _stopping.since_best(so_far, goal.metric, order):
-                _keep_models(run, cell, parts, state, population, keeps)
+            so_far = _with_row(so_far, row, run) if chooses else [row]
+            if keeps_best and row["round"] and not _stopping.since_best(so_far, chosen_by, order):
+                _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
             if _stopping.ends(so_far, cell, goal.metric, order):
                 break
             yield
     ends = {name: np.array([value], float) for name, value in row.items()}
-    summary = {"diverged": bool(diverged(ends) or has_diverged(parts.algorithm, state))} | row
+    summary = {"diverged": bool(diverged(ends) or has_diverged(_with_final_model(parts), state))} | row
     if parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
         accuracies = parts.evaluation.by_client(state, test, population)["accuracy"]
         whose = BY_CLIENT[examples_by_client(parts.evaluation.tested, cell.clients)]
         summary |= fairness(run, accuracies, evaluated_on=whose) if np.isfinite(accuracies).any() else {}
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:
         summary = _participation.never_counted(run, cell) | summary
-    if not keeps_best or _stopping.since_best(so_far, goal.metric, order) == len(so_far):
+    if not keeps_best or _stopping.since_best(so_far, chosen_by, order) == len(so_far):
         _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
     if cell.workload.at_end is not None:
         summary |= cell.workload.at_end(run, parts.global_model(state, population)) or {}
@@ -261,8 +282,14 @@ def _train_seed(
     summary = summary | own | {"round": row["round"]}
     report.finish(run, summary, show=False)
     _processes.by_first("checkpoints", lambda: _prune(run, keeps_last))
+    if goal.keep_models is None and not (keeps_last or keeps_weights or seed):
+        messages.note("The trained models are not kept, since a state exceeds 64 MB. Give --keep-models to keep them.")
     if "secret" in cell.probes:
         secret.forget(run)
+
+
+def _with_final_model(parts: Made) -> Algorithm:
+    return parts.algorithm._replace(params=extras_of(parts).final_model or parts.algorithm.params)
 
 
 def _with_row(so_far: list[dict[str, Any]], row: dict[str, Any], run: report.Run) -> list[dict[str, Any]]:
@@ -276,9 +303,18 @@ def _keep_models(
     run: report.Run, cell: Cell, parts: Made, state: Tree, population: Population, keeps: bool | None
 ) -> None:
     """Writes the final models as `keep_models` asks; all processes of the run help to gather the global one."""
-    gathered = functools.cache(lambda: on_first_host(parts.global_model(state, population)))
-    if keeps is not False and (parts.algorithm.personal is None or cell.declared.global_model):
-        cell.workload.export(run.folder, gathered, is_asked=bool(keeps))
+
+    @functools.cache
+    def gathered() -> Tree:
+        final_model = extras_of(parts).final_model
+        params = parts.global_model(state, population) if final_model is None else final_model(state)
+        return on_first_host(params) if _processes.count() > 1 else params
+
+    has_global = parts.algorithm.personal is None or cell.declared.global_model
+    is_exported = keeps is not False and has_global and cell.workload.export(run.folder, gathered, is_asked=bool(keeps))
+    if keeps is None and cell.workload.keeps_weights and not is_exported:
+        keeps = True
+        messages.note(f"The trained model is in {run.folder / kept.FILE}, which experiment.load_model reads")
     if keeps and not run.writer:
         gathered()
     elif keeps:
@@ -320,6 +356,7 @@ def _prune(run: report.Run, keeps_last: bool) -> None:
     if not keeps_last:
         _files.remove_folder(run.checkpoints)
         return
+    _files.remove_folder(run.checkpoints / steps.BETWEEN)
     steps.clear(run.checkpoints)
     for step in steps.listed(run.checkpoints)[0][:-1]:
         steps.remove(run.checkpoints, step)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from jfed.core import Tree
-from jfed.models.published import saving
+from jfed.models.published import _sharding, saving
 
 _IN_A_BLOCK = {
     "norm_attention": "ln_1",
@@ -39,11 +39,11 @@ def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str
         for layer, name in _IN_A_BLOCK.items():
             arrays = params[f"block_{i}"][layer].items()
             tensors |= {f"h.{i}.{name}.{'bias' if part == 'bias' else 'weight'}": x for part, x in arrays}
-    tensors = {f"transformer.{name}": np.asarray(x) for name, x in tensors.items()} | {"lm_head.weight": _head(params)}
+    tensors = {f"transformer.{name}": x for name, x in tensors.items()} | {"lm_head.weight": lambda: _head(params)}
     config: dict[str, Any] = {
         "model_type": "gpt2",
         "architectures": ["GPT2LMHeadModel"],
-        "vocab_size": len(tensors["lm_head.weight"]),
+        "vocab_size": len(params["out"]["bias"]),
         "n_positions": context,
         "n_embd": width,
         "n_layer": layers,
@@ -57,11 +57,18 @@ def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str
     )
     saving._write(folder, "model.safetensors", tensors, "config.json", config)
     if tokenizer in ("characters", "bytes"):
-        saving._write_json(folder / "tokenizer.json", _plain_tokenizer(characters))
-        saving._write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
+        write_plain_tokenizer(folder, characters)
     elif tokenizer:
         saving._write_files(folder, saving._with_tokenizer("compare", {}, tokenizer))
         saving._write_ends(folder, ends)
+
+
+def write_plain_tokenizer(folder: Path, characters: str) -> None:
+    """Writes the tokenizer of some characters, or without any that of bytes."""
+    inputs = ["input_ids", "attention_mask"]  # transformers 4 would add types of tokens, which GPT-2 embeds
+    saving._write_json(folder / "tokenizer.json", _plain_tokenizer(characters))
+    config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": inputs}
+    saving._write_json(folder / "tokenizer_config.json", config)
 
 
 def _head(params: Tree) -> np.ndarray:
@@ -69,7 +76,7 @@ def _head(params: Tree) -> np.ndarray:
 
     Normalised activations add up to 0. With 1 added to each, the mean of a row therefore acts only as a bias.
     """
-    kernel = np.asarray(params["out"]["kernel"], float).T
+    kernel = _sharding.on_host(params["out"]["kernel"]).astype(float).T
     scaled = kernel * np.asarray(params["norm"]["scale"])
     bias = kernel @ np.asarray(params["norm"]["bias"]) + np.asarray(params["out"]["bias"])
     return (scaled - scaled.mean(1, keepdims=True) + bias[:, None] / kernel.shape[1]).astype(np.float32)

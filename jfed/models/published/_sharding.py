@@ -14,6 +14,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import messages
 from jfed._distributed import _explicit, _processes
+from jfed._jax.equality.arrays import fetched
 from jfed.core import Tree
 
 AXIS = "model"
@@ -83,8 +84,8 @@ def needs_others(tree: Tree) -> bool:
 def on_host(x: Any) -> np.ndarray:
     """A whole array; if other processes hold parts of it, all must call this."""
     if not _processes.is_here(x):
-        x = jax.jit(_same, out_shardings=NamedSharding(x.sharding.mesh, PartitionSpec()))(x)
-    return np.asarray(x)
+        return np.asarray(jax.jit(_same, out_shardings=NamedSharding(x.sharding.mesh, PartitionSpec()))(x))
+    return fetched(x)
 
 
 def on_first_host(tree: Tree) -> Tree:

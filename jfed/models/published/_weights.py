@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _terminal, messages
+from jfed import _hub, _machine, _terminal, _unread, messages
 from jfed._distributed import _processes
 from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
@@ -130,6 +130,20 @@ class Files(NamedTuple):
         self, architecture: Architecture, dtype: Any, bits: int | None, classes: int, mesh: Mesh | None
     ) -> Weights:
         """Reads the parameters, without the last layer of the head if there are new `classes`."""
+        unread, new, unused = self.listed(architecture, classes)
+        published = {}
+        is_slow = sum(np.prod(x.shape) for x in self.stored.values()) > _SLOW
+        with _terminal.progress(
+            len(unread), "loading", unit="tensors", writer=bool(is_slow) and _processes.index() == 0
+        ) as advance:
+            for path, source in unread.items():
+                is_classifier = architecture.head in CLASSIFIERS and path.startswith("head")
+                published[path] = _on_devices(path, source.read(), np.float32 if is_classifier else dtype, bits, mesh)
+                advance()
+        return Weights(published, new, unused)
+
+    def listed(self, architecture: Architecture, classes: int, dtype: Any = np.float32) -> Weights:
+        """Checks the files as `read` does, and returns the parameters as `Unread` arrays of a dtype."""
         places = kinds.tensors(self.kind, architecture)
         sources = self._sources(places)
         new = _new_head(architecture, sources, classes) if classes else {}
@@ -143,17 +157,13 @@ class Files(NamedTuple):
         others = self._others(places)
         self._check_shapes(architecture, places, names)
 
+        def parameter(path: str) -> np.ndarray:
+            return as_parameter(places[path], self.stored[names[path]].read())
+
         published = {}
-        is_slow = sum(np.prod(x.shape) for x in self.stored.values()) > _SLOW
-        with _terminal.progress(
-            len(names), "loading", unit="tensors", writer=bool(is_slow) and _processes.index() == 0
-        ) as advance:
-            for path, name in names.items():
-                x = as_parameter(places[path], self.stored[name].read())
-                is_classifier = architecture.head in CLASSIFIERS and path.startswith("head")
-                published[path] = _on_devices(path, x, np.float32 if is_classifier else dtype, bits, mesh)
-                del x  # before the next is read
-                advance()
+        for path, name in names.items():
+            shape = as_parameter(places[path], np.broadcast_to(False, self.stored[name].shape)).shape
+            published[path] = _unread.Unread(shape, jnp.dtype(dtype), functools.partial(parameter, path))
         return Weights(published, new, {} if classes else {name: self.stored[name].read() for name in others})
 
     def _is_tied(self) -> bool:
@@ -207,7 +217,7 @@ class Files(NamedTuple):
                     "ZeRO-3 or FSDP; gather the full state dict, and save it again."
                 )
             shape = as_parameter(places[path], np.broadcast_to(False, stored or (0,))).shape
-            wanted = _implied_shape(architecture, path)
+            wanted = implied_shape(architecture, path)
             has_sizes = wanted is None or (
                 len(shape) == len(wanted) and all(w in (None, n) for w, n in zip(wanted, shape, strict=True))
             )
@@ -253,7 +263,7 @@ def _new_head(architecture: Architecture, sources: dict[str, str | None], classe
     return shapes
 
 
-def _implied_shape(architecture: Architecture, path: str) -> tuple[int | None, ...] | None:
+def implied_shape(architecture: Architecture, path: str) -> tuple[int | None, ...] | None:
     """The shape that the settings imply for a parameter, with None for what they leave open."""
     *_, layer, leaf = path.split("/")
     width, size = architecture.width, architecture.head_size

@@ -7,14 +7,14 @@ import dataclasses
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _validate, messages, tree
+from jfed import _hub, _unread, _validate, messages, tree
 from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed.core import Tree
@@ -41,10 +41,10 @@ class Pretrained:
 
     Attributes:
       init: (key) -> a copy of the published parameters; the key draws a new head.
-      params: those that `pretrained` returned.
+      params: those that `pretrained` returned. For None, `init` makes them with key 0 when they are first used.
       architecture: sizes and settings, such as `layers`, `width` and `context`.
       name: as it was given to `pretrained`.
-      folder: where its files are.
+      folder: where its files are; None after `from_config` of a dict.
       config: the content of config.json.
       new: paths of the parameters that are drawn and not published.
       recompute: whether gradients compute each block again; None if the size of the batch decides.
@@ -66,6 +66,18 @@ class Pretrained:
     revision: str | None = None
     unused: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     adapter_folder: Path | None = None
+
+    def __post_init__(self) -> None:
+        if self.params is None:
+            del vars(self)["params"]
+
+    if not TYPE_CHECKING:  # which would take any name for an attribute
+
+        def __getattr__(self, name: str) -> Tree:
+            if name != "params":
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            with jax.ensure_compile_time_eval():
+                return vars(self).setdefault("params", self.init(jax.random.key(0)))
 
     def __repr__(self) -> str:
         return f"Pretrained({self.name!r})"
@@ -158,6 +170,11 @@ class Pretrained:
         return forward.blocks(self.architecture, params, x, key, self.recompute)
 
 
+def fields_of(model: Pretrained) -> dict[str, Any]:
+    """The arguments for a copy of a model; unlike `dataclasses.replace`, this leaves unread parameters unread."""
+    return {field.name: vars(model).get(field.name) for field in dataclasses.fields(model)}
+
+
 def pretrained(
     name: str | os.PathLike,
     *,
@@ -230,11 +247,7 @@ def pretrained(
     Raises:
       ValueError: if the model cannot be downloaded, has another architecture, or its files are damaged.
     """
-    _validate.within("pretrained", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
-    if recompute is not None:
-        _validate.flags("pretrained", recompute=recompute)
-    if dtype not in (jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
-        raise ValueError(f"pretrained(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
+    _check_options(dtype, dropout, recompute)
     _quantised.check(bits)
     _sharding.check(mesh)
     new_head = "classes" if head is None else head
@@ -257,20 +270,8 @@ def pretrained(
         options = {"classes": len(names) or None, "dtype": dtype, "dropout": dropout, "recompute": bool(recompute)}
         return _resnets.load(where, about, stored, **options)
 
-    architecture = kinds.architecture_of(where, config)  # before gigabytes are downloaded
-    kind = kinds.KINDS[config["model_type"]]
-    architecture = _images.prepared(where, architecture, kind.preprocessor | preprocessor, side)
-    folder = _hub.folder("pretrained", name, _hub.WEIGHTS, revision)
-    stored = _weights.in_folder(where, folder)
-    if kind.answers_prefix and any(tensor.startswith(kind.answers_prefix) for tensor in stored):
-        kind = kind._replace(prefix=kind.answers_prefix)
-    files = _weights.Files(where, kind, config, stored)
-    architecture = architecture._replace(
-        head=new_head if names else files.head(architecture),
-        key_heads=files.key_heads(architecture),
-        pad=_hub.pad_token(config, folder),
-        dropout=dropout,
-    )
+    files, architecture, folder = _files_of(where, name, revision, config, preprocessor, side)
+    architecture = architecture._replace(head=new_head if names else files.head(architecture), dropout=dropout)
     if head not in (None, architecture.head):
         kept = f"{where}: without classes=, head={head!r} makes no new head, and the model keeps its own"
         messages.warn(messages.Notice, kept, "Give classes= too, or leave out head")
@@ -297,6 +298,59 @@ def pretrained(
     params = with_head(jax.random.key(0))
     model = Pretrained(init, params, architecture, str(name), folder, config, tuple(new), recompute)
     return dataclasses.replace(model, classes=names, revision=revision, unused=unused), params
+
+
+def unread(
+    name: str | os.PathLike,
+    *,
+    dtype: Any = jnp.float32,
+    dropout: float = 0.0,
+    recompute: bool | None = None,
+    revision: str | None = None,
+    bits: int | None = None,
+) -> Any:
+    """The model of `pretrained`. A plain one that predicts tokens holds no weights, and each `init` reads its files."""
+    options: dict[str, Any] = {"dtype": dtype, "dropout": dropout, "recompute": recompute, "revision": revision}
+    _check_options(dtype, dropout, recompute)
+    where, folder = f"pretrained({str(name)!r})", _hub.folder("pretrained", name, _hub.SMALL_FILES, revision)
+    config = _hub.settings(folder / "config.json")
+    is_plain = bits is None and not any((folder / file).exists() for file in ("adapter_config.json", "modules.json"))
+    if not is_plain or config.get("model_type") not in tuple(kinds.KINDS):
+        return pretrained(name, bits=bits, **options)[0]
+    files, architecture, folder = _files_of(where, name, revision, config, _images.settings_in(folder), None)
+    architecture = architecture._replace(head=files.head(architecture), dropout=dropout)
+    if architecture.head != "tokens":
+        return pretrained(name, **options)[0]
+    published, _, unused = files.listed(architecture, 0, dtype)
+
+    def init(key: jax.Array) -> Tree:
+        return tree.nested({path: _unread.array(source) for path, source in published.items()})
+
+    return Pretrained(init, None, architecture, str(name), folder, config, (), recompute, (), revision, unused)
+
+
+def _check_options(dtype: Any, dropout: float, recompute: bool | None) -> None:
+    _validate.within("pretrained", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
+    if recompute is not None:
+        _validate.flags("pretrained", recompute=recompute)
+    if dtype not in (jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
+        raise ValueError(f"pretrained(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
+
+
+def _files_of(
+    where: str, name: str | os.PathLike, revision: str | None, config: dict, preprocessor: dict, side: int | None
+) -> tuple[_weights.Files, forward.Architecture, Path]:
+    """Fetches the weights of a transformer; returns their files, its settings without a head, and its folder."""
+    architecture = kinds.architecture_of(where, config)  # before gigabytes are downloaded
+    kind = kinds.KINDS[config["model_type"]]
+    architecture = _images.prepared(where, architecture, kind.preprocessor | preprocessor, side)
+    folder = _hub.folder("pretrained", name, _hub.WEIGHTS, revision)
+    stored = _weights.in_folder(where, folder)
+    if kind.answers_prefix and any(tensor.startswith(kind.answers_prefix) for tensor in stored):
+        kind = kind._replace(prefix=kind.answers_prefix)
+    files = _weights.Files(where, kind, config, stored)
+    key_heads, pad = files.key_heads(architecture), _hub.pad_token(config, folder)
+    return files, architecture._replace(key_heads=key_heads, pad=pad), folder
 
 
 def _beside(published: Tree, drawn: Tree) -> Tree:

@@ -5,11 +5,11 @@ Notation: r the rank of factors.
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import math
 import os
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,12 +17,22 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _machine, _validate, messages, tree
+from jfed import _hub, _validate, messages, tree
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.core import Tree
 from jfed.models.parts import Part, published
-from jfed.models.published import _folders, _images, _quantised, _sentences, _sharding, _weights, kinds, peft
+from jfed.models.published import (
+    _folders,
+    _images,
+    _quantised,
+    _sentences,
+    _sharding,
+    _tensor_files,
+    _weights,
+    kinds,
+    peft,
+)
 from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
@@ -54,11 +64,11 @@ def save_pretrained(
     They replace a model that was there. An adapter that was there moves to a subfolder, with a warning, since
     transformers would apply it on top.
 
-    If the model is split over several processes, all must call this. The first then writes, and needs the memory of
-    its host for the whole model.
+    The host holds one tensor at a time. If the model is split over several processes, all must call this; the first
+    then writes, and needs the memory of its host for the whole model.
 
     The subfolder for an earlier adapter is `previous_adapter`. A warning says if merging into bfloat16 rounds changes
-    away. A quantised model needs host memory for its full size.
+    away.
 
     Args:
       folder: where to write.
@@ -79,7 +89,7 @@ def save_pretrained(
     base, whole = published(where, model)
     if dtype not in (None, jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
         raise ValueError(f"{where}(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
-    if target.resolve() == base.folder.resolve():
+    if base.folder is not None and target.resolve() == base.folder.resolve():
         raise ValueError(f"{where}({str(folder)!r}): the model was loaded from there; name another folder.")
     frozen = model.frozen if isinstance(model, Part) else None
     if _sharding.needs_others((params, frozen)):
@@ -96,11 +106,11 @@ def save_pretrained(
     if base.architecture.side and not base.kind.any_side:
         patches = base.architecture.side // base.architecture.patch
         arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
-    arrays = _merged(arrays, factors, dtype)
-    tensors, small = _tensors(base, places, arrays), _with_tokenizer(where, _small_files(base), tokenizer)
+    merged = _Merged(arrays, factors, dtype)
+    tensors, small = _tensors(base, places, merged), _with_tokenizer(where, _small_files(base), tokenizer)
     with _processes.locked("export", wait=True):  # several processes may write the same files
         replaced = _folders.clear_for_model(target)
-        _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays))
+        _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays, dtype))
         for path in replaced:
             path.unlink()
         _write_files(target, small)
@@ -110,6 +120,7 @@ def save_pretrained(
             _write_padding(target, base)
         if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
             _write_ends(target, ends)
+    merged.warn_of_rounding()
     return target
 
 
@@ -140,6 +151,8 @@ def save_adapter(
     """
     where, target = "save_adapter", _files.located(folder)
     base, whole = published(where, model)
+    if base.folder is None:
+        raise ValueError(f"{where}(model): its frozen weights are in no files for PEFT to load; use save_pretrained.")
     if _sharding.needs_others(params):
         params = _sharding.on_first_host(params)
         return Path(
@@ -215,37 +228,47 @@ def _kernel_of(path_of_factors: str) -> str:
     return path_of_factors.partition("/factors/")[0] + "/kernel"
 
 
-def _merged(arrays: dict[str, Any], factors: dict[str, Factors], dtype: Any) -> dict[str, np.ndarray]:
-    """Adds factors to their matrices on the host, since a device may have no room for a second model."""
-    found, changed, lost = {}, 0.0, 0.0
-    for path, x in arrays.items():
-        found[path] = np.asarray(_quantised.unpacked(x), dtype)
-        changes = [np.asarray(one.change()) for name, one in factors.items() if _kernel_of(name) == path]
-        if changes:
-            exact = np.asarray(_quantised.unpacked(x), np.float32) + sum(changes)
-            found[path] = exact.astype(found[path].dtype)
-            changed += np.square(sum(changes)).sum()
-            lost += np.square(found[path] - exact).sum()
-    if lost > _ROUNDED**2 * changed:
-        messages.warn(
-            messages.DoubtfulModel,
-            "save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
-            f"{(lost / changed) ** 0.5:.0%}",
-            "Give dtype=jnp.float32, or call save_adapter",
-        )
-    return found
+class _Merged:
+    """Brings one parameter at a time to the host, and adds its factors there."""
+
+    def __init__(self, arrays: dict[str, Any], factors: dict[str, Factors], dtype: Any):
+        self.arrays, self._factors, self._dtype = arrays, factors, dtype
+        self._changed = self._lost = 0.0
+
+    def __call__(self, path: str) -> np.ndarray:
+        x = _sharding.on_host(_quantised.unpacked(self.arrays[path]))
+        changes = [np.asarray(one.change()) for name, one in self._factors.items() if _kernel_of(name) == path]
+        if not changes:
+            return np.asarray(x, self._dtype)
+        exact = np.asarray(x, np.float32) + sum(changes)
+        rounded = exact.astype(self._dtype or x.dtype)
+        self._changed += np.square(sum(changes)).sum()
+        self._lost += np.square(rounded - exact).sum()
+        return rounded
+
+    def warn_of_rounding(self) -> None:
+        if self._lost > _ROUNDED**2 * self._changed:
+            messages.warn(
+                messages.DoubtfulModel,
+                "save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
+                f"{(self._lost / self._changed) ** 0.5:.0%}",
+                "Give dtype=jnp.float32, or call save_adapter",
+            )
 
 
-def _tensors(model: Pretrained, places: dict[str, kinds.Tensor], arrays: dict[str, Any]) -> dict[str, np.ndarray]:
-    """The tensors of model.safetensors, by name."""
-    prefix = model.kind.prefix if model.architecture.head == "none" else ""
-    tensors = {name.removeprefix(prefix): x for name, x in model.unused.items()}
+def _tensors(model: Pretrained, places: dict[str, kinds.Tensor], merged: _Merged) -> dict[str, Any]:
+    """The tensors of model.safetensors by name, or the functions that make them."""
+    prefix, arrays = model.kind.prefix if model.architecture.head == "none" else "", merged.arrays
+
+    def side_by_side(paths: list[str]) -> np.ndarray:
+        joined = np.concatenate([merged(path) for path in paths], -1) if paths[1:] else merged(paths[0])
+        return _as_stored(model, paths[0], places[paths[0]], joined)
+
+    tensors: dict[str, Any] = {name.removeprefix(prefix): x for name, x in model.unused.items()}
     for name, group in itertools.groupby(sorted(arrays, key=places.__getitem__), lambda path: places[path].name):
-        paths = list(group)
-        joined = np.concatenate([arrays[path] for path in paths], -1) if paths[1:] else arrays[paths[0]]
-        tensors[name] = _as_stored(model, paths[0], places[paths[0]], joined)
+        tensors[name] = functools.partial(side_by_side, list(group))
     if _weights.HEAD_TABLE in arrays and _weights.HEAD_BIAS in arrays:
-        tensors[_weights.bias_of_table(places)] = arrays[_weights.HEAD_BIAS]
+        tensors[_weights.bias_of_table(places)] = functools.partial(merged, _weights.HEAD_BIAS)
     return tensors
 
 
@@ -287,11 +310,11 @@ def _as_stored(model: Pretrained, path: str, place: kinds.Tensor, x: Any) -> np.
     return x.reshape(-1, side, side, 3).transpose(0, 3, 1, 2) if path == "embed/patches/kernel" else x
 
 
-def _config(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
+def _config(model: Pretrained, arrays: dict[str, Any], dtype: Any) -> dict[str, Any]:
     """The content of config.json for these parameters."""
     config = model.config | _changed_settings(model, arrays)
     for name in {"dtype", "torch_dtype"} & config.keys():
-        config[name] = str(arrays["block_0/norm_mlp/scale"].dtype)
+        config[name] = str(jnp.dtype(dtype or arrays["block_0/norm_mlp/scale"].dtype))
     if model.architecture.side:
         config["image_size"] = math.isqrt(arrays["embed/positions"].shape[1] - 1) * model.architecture.patch
     if _weights.EMBEDDING in arrays:
@@ -326,6 +349,8 @@ def _changed_settings(model: Pretrained, arrays: dict[str, Any]) -> dict[str, An
 
 def _small_files(model: Pretrained, without: Path | None = None) -> dict[Path, bytes]:
     """The files of the tokenizer, generation, pooling and preprocessor, except for those in one folder."""
+    if model.folder is None:
+        return {}
     groups = [
         (model.folder_with(*_hub.VOCABULARIES), _hub.TOKENIZER_FILES),
         *((model.folder_with(name), (name,)) for name in _SINGLE_FILES),
@@ -393,14 +418,12 @@ def _write_json(path: Path, settings: dict[str, Any]) -> None:
 
 
 def _write(
-    folder: Path, weights: str, tensors: dict[str, np.ndarray], settings: str, config: dict[str, Any], **metadata: str
+    folder: Path, weights: str, tensors: dict[str, Any], settings: str, config: dict[str, Any], **metadata: str
 ) -> None:
-    save_file = _machine.optional("safetensors.numpy", _hub.EXTRA).save_file
+    """Writes tensors, each of which may be a function that makes it, and their settings."""
     folder.mkdir(parents=True, exist_ok=True)
     partial = folder / f"{weights}.tmp"
-    # safetensors 0.8 writes the memory of a transposed array in the order in which it lies.
-    save_file({name: np.ascontiguousarray(x) for name, x in tensors.items()}, partial, {"format": "pt"} | metadata)
+    made = {name: x if callable(x) else functools.partial(_sharding.on_host, x) for name, x in tensors.items()}
+    _tensor_files.write(partial, made, {"format": "pt"} | metadata)
     partial.replace(folder / weights)
     _write_json(folder / settings, config)
-    with contextlib.suppress(OSError):  # some mounted drives have no permissions
-        shutil.copymode(folder / settings, folder / weights)  # safetensors lets only the owner read

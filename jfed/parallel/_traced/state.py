@@ -80,6 +80,14 @@ class Layout:
         """For each array of the tree that users see, its place or that of its first piece."""
         return [place for place in self.places if not place.start]
 
+    @functools.cached_property
+    def is_plain(self) -> bool:
+        """Whether packing changes no array: none has an owner, padding or several runs."""
+        return all(
+            place.device is None and place.rows is None and self._padded_shape(i) == place.shape and not self._runs(i)
+            for i, place in enumerate(self.places)
+        )
+
     def spread(self) -> Tree:
         """The types and shardings of the tree that users see."""
         leaves = [
@@ -252,6 +260,17 @@ class Shards(trees.Packed):
     def unpacked(self) -> Tree:
         """The tree, spread over the mesh."""
         return self.layout.unpacked(self)
+
+    def _viewed(self) -> Tree:
+        """The same without a copy, if the arrays lie as users see them."""
+        if not self.layout.is_plain:
+            return self.unpacked()
+        return self.layout.structure.unflatten([self.common[i] for i in range(len(self.layout.places))])
+
+    def _taking(self, tree: Tree) -> "Shards":
+        if not self.layout.is_plain:
+            return self.with_values(tree)
+        return Shards(dict(enumerate(jax.tree.leaves(tree))), {}, self.layout)
 
     def shapes(self) -> Tree:
         """The types and shardings of `unpacked()`."""

@@ -24,6 +24,7 @@ def contents(read: Data) -> dict[str, Any]:
         summary["parts"]["train"] = len(read.text.train)
         parts["train"] = read.train._replace(size=read.text.train.size) if read.clients else read.train
         summary["tokens"] = {"length": read.text.train.length, "characters": read.text.characters}
+        summary |= {"training_shards": read.text.shards} if read.text.shards else {}
     summary["sources"] = [
         {
             "name": name,

@@ -286,7 +286,9 @@ def _is_path(source: str | os.PathLike) -> bool:
         return True
     if _name_in(source) in registry.spellings("data") or _spelling.is_own(source) or source.endswith(".py"):
         return False
-    return _files.located(source).exists() or "/" in source or source.lower().endswith(_TABLE_ENDINGS)
+    return (
+        _files.located(source).exists() or "/" in source or source.lower().endswith((*_TABLE_ENDINGS, *corpora.ENDINGS))
+    )
 
 
 def _holds_data(path: Path) -> bool:

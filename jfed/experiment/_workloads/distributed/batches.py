@@ -5,6 +5,8 @@ Notation: n devices, B examples in the batch of a step, H steps in a round.
 
 import contextlib
 import dataclasses
+import functools
+import math
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
@@ -19,18 +21,21 @@ from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _strategies, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples
-from jfed.experiment._workloads.distributed import costs, memory
+from jfed.experiment._workloads.distributed import costs, memory, placing
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline, with_extras
 from jfed.experiment.options import OPTIMIZER, names
 from jfed.experiment.plan import _recipe
-from jfed.models.published._sharding import on_host
+from jfed.experiment.training._stepwise import Stepwise
+from jfed.models.pytorch import origin_of
+from jfed.run.evaluation import as_now
 
 OPTIONS = ("devices", "together")
 
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
 _OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *OPTIMIZER, "warmup", "lr_schedule")
+_OF_SEVERAL_AXES = (_strategies.tensor, _strategies.pipeline, _strategies.mesh)  # not all of which divide a batch
 _FUNCTIONS = ("all_reduce", "schedule")  # the values of a strategy that may be names
 _OF_STATISTICS = (
     "BatchNorm normalises over each microbatch; over a device's share of the batch in an all-reduce, a parameter "
@@ -75,27 +80,38 @@ class Distributed(examples.Examples):
         if not _by_name.declaration(values["method"]).is_strategy:
             return values
         named = {kind: registry.with_arguments(kind, values[kind]) for kind in _FUNCTIONS if kind in takes & {*values}}
-        loss = _recipe.accumulating(values["loss"], values.get("accumulate"))
-        named |= {"accumulate": values.get("accumulate") or 1} if "accumulate" in takes else {"loss": loss}
+        accumulate = self._on_each_device(values.get("accumulate"), values["batch_size"], values["method"])
+        loss = _recipe.accumulating(values["loss"], accumulate)
+        named |= {"accumulate": accumulate or 1} if "accumulate" in takes else {"loss": loss}
         return values | named | ({"optimizer": _optimizer_of(values["work"])} if "optimizer" in takes else {})
+
+    def _on_each_device(self, accumulate: Any, batch_size: Any, method: Callable) -> Any:
+        """Microbatches that the devices cannot each share are dealt out to them, as nanoGPT's 40 of 12 to 8 devices."""
+        are_whole = _validate.is_whole(accumulate, 1) and _validate.is_whole(batch_size, 1)
+        if not are_whole or method is _strategies.single or batch_size % accumulate:
+            return accumulate
+        is_shared = batch_size // accumulate % self.devices == 0 or "accumulate" not in _by_name.takes(method)
+        return (
+            accumulate if is_shared or method in _OF_SEVERAL_AXES else accumulate // math.gcd(accumulate, self.devices)
+        )
 
     def spans_processes(self, method: Callable) -> bool:
         """With the option `together`, except for the strategies that compute on one."""
         return self.is_together and method not in (_strategies.single, _strategies.asynchronous)
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
-        """Evaluates the model as a whole; on a CPU on one device, since virtual ones would share its cores."""
+        """Evaluates a split model by the plan that trains it, and any other on one device."""
+        training = placing.plan_of(algorithm, self.model)
+        is_plain = not (self.scored.metrics or declared.before_test or declared.test_examples)
+        if training is not None and is_plain and not self.mean_over_clients:
+            if values["metrics"] is not self.metrics:
+                self._check_metrics(values["metrics"], training.request.params)
+            return placing.evaluation(training, algorithm, values["metrics"], may_be_padded=self.clients.may_pad_tests)
+        whole = algorithm._replace(params=placing.on_one_device(algorithm.params), personal=None)
+        return super().evaluation(whole, declared, values)._replace(by_client=None)
 
-        def params_fn(state: Tree) -> Tree:
-            params = algorithm.params(state)
-            is_on_host = _validate.is_concrete(params) and not _machine.on_accelerator()
-            return jax.tree.map(lambda x: jnp.asarray(on_host(x)), params) if is_on_host else params
-
-        return (
-            super()
-            .evaluation(algorithm._replace(params=params_fn, personal=None), declared, values)
-            ._replace(by_client=None)
-        )
+    def _check_metrics(self, metrics: Callable, params: Tree) -> None:
+        as_now("evaluate", metrics, params, self._shapes_of_batch(2 * self.devices), 2 * self.devices)
 
     def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
         """Makes rounds of the method's steps, augments their batches, and measures a step after the run."""
@@ -105,17 +121,30 @@ class Distributed(examples.Examples):
         at_once = _steps_in_a_call(step, values)
 
         def summarise_fn(state: Tree, test: Tree, population: Population) -> dict[str, Any]:
-            batch = _in_calls(jax.jit(sampler)(population, jax.random.key(0), 0), at_once)
+            def first_batch() -> Tree:
+                batches = _in_calls(jax.jit(sampler)(population, jax.random.key(0), 0), at_once)
+                return jax.tree.map(lambda x: x[0], batches)
+
             own = parts.summarise(state, test, population)
-            return measured(state, jax.tree.map(lambda x: x[0], batch)) | own
+            return measured(state, first_batch) | own
 
         def check_fn() -> None:
             batch = self._shapes_of_batch(values["batch_size"] * at_once)
             memory.check_strategy(_by_name.name_of(values["method"]), step, self.model, batch)
 
-        measured = costs.Meter(step, self.devices, at_once)
+        stepwise = self._stepwise(step, values, at_once)
+        measured = costs.Meter(step, self.devices, at_once, stepwise)
         in_rounds = parts._replace(algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn)
-        return with_extras(in_rounds, check_memory=check_fn, steps_at_once=at_once)
+        extras: Values = {"check_memory": check_fn, "steps_at_once": at_once, "stepwise": stepwise}
+        if origin_of(self.model) is None:  # PyTorch draws on the host, once for all strategies
+            extras["first_state"] = functools.partial(placing.first_state, step, self.model)
+        if not _by_name.declaration(values["method"]).before_test:
+            extras["final_model"] = functools.partial(placing.final_model, step)
+        return with_extras(in_rounds, **extras)
+
+    def _stepwise(self, step: Algorithm, values: Values, at_once: int) -> Stepwise | None:
+        """What runs the calls of a strategy one by one, if its batches come from the host."""
+        return None
 
     def check_fleet(self, label: str) -> None:
         """Refuses any, since the steps of a strategy are timed on its devices."""

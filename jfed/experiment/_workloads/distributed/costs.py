@@ -22,6 +22,7 @@ from jfed._jax import bodies
 from jfed._training import _declaration
 from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
+from jfed.experiment.training._stepwise import Stepwise
 from jfed.parallel._traced import traffic as of_plans
 
 _REPEATS = 3  # of which the fastest counts
@@ -52,25 +53,28 @@ class Traffic(NamedTuple):
 
 
 class Meter:
-    """Measures the steps of one strategy, whose program it compiles once for all seeds."""
+    """Measures the steps of one strategy: those of its run if that took them one by one, else by a program of one."""
 
-    def __init__(self, step: Algorithm, devices: int, steps: int):
-        self._step, self._devices, self._steps = step, devices, steps
+    def __init__(self, step: Algorithm, devices: int, steps: int, stepwise: Stepwise | None):
+        self._step, self._devices, self._steps, self._stepwise = step, devices, steps, stepwise
         self._compiled: Any = None
         self._traffic: Traffic | None = None
 
-    def __call__(self, state: Tree, batch: Tree) -> dict[str, float]:
+    def __call__(self, state: Tree, batch_of: Callable[[], Tree]) -> dict[str, float]:
         """The columns of the costs, for a state and the batch of one call of the strategy's round."""
-        key, steps = jax.random.key(0), self._steps
-        if self._traffic is None:
-            self._compiled = compiled(self._step, state, batch)
-            self._traffic = traffic_of(self._step, self._devices, state, batch, self._compiled)
+        steps, of_call = self._steps, self._stepwise and self._stepwise.seconds()
+        if self._stepwise is not None and of_call:
+            program, batch = self._stepwise.executable, jax.eval_shape(batch_of)
+        else:
+            batch = batch_of()
+            program = self._compiled = self._compiled or compiled(self._step, state, batch)
+        self._traffic = self._traffic or traffic_of(self._step, self._devices, state, batch, program)
         sharing, traffic = self._sharing(state), self._traffic
-        seconds = self._seconds(state, batch, key) / steps
+        seconds = (of_call or self._seconds(state, batch, jax.random.key(0))) / steps
         computing = seconds / sharing / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
         return {
             "step_bytes": traffic.sent / steps,
-            "device_bytes": device_bytes(self._compiled),
+            "device_bytes": device_bytes(program),
             "pipeline_bubble": traffic.bubble,
             "step_seconds": seconds,
         } | {f"step_seconds_{name}": computing + traffic.seconds(link) / steps for name, link in LINKS.items()}

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from jfed import availability, declare, messages
@@ -103,6 +104,10 @@ class InScenario(Workload):
         evaluation = Evaluation(inner.evaluation.tested, means, by_client)
         return Made(algorithm, sampler, evaluation, functools.partial(on_main, inner.summarise), global_model)
 
+    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> bool:
+        """As the plain workload does."""
+        return self._inner.export(folder, params, is_asked=is_asked)
+
     def description(self) -> Values:
         """Adds whether it validates, its stages, and their classes unless the option `tasks` has their numbers."""
         scenario: Values = {"validates": self.clients.validate, "stage_ends": self.stages and self.stages.ends}
@@ -166,7 +171,7 @@ def in_scenario(plain: Workload, request: Request) -> Workload:
     options = {name: values[name] for name in names("scenario") if values.get(name) is not None}
     idle = reading.without_effect(options) - request.options.keys()  # a function may give its method stages of its own
     options = {name: value for name, value in options.items() if name not in idle}
-    if not options and not request.validates:
+    if not options and (plain.clients.validate or not request.validates):
         return plain
     examples, named = plain.clients.first_examples(), domains(plain.clients, request.data)
     scenario = reading.scenario(

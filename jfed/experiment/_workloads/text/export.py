@@ -1,6 +1,5 @@
 """Writes the language model of a run as a folder that transformers loads."""
 
-import functools
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -15,13 +14,14 @@ from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment import registry
 from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads.data import pretrained
 from jfed.experiment._workloads.text.windows import Text
 from jfed.models.published import _as_gpt2
 
 
 def write(
-    folder: Path, model: Any, blueprint: blueprints.Blueprint, text: Text, params: Callable[[], Tree], *, is_asked: bool
-) -> None:
+    folder: Path, model: Any, blueprint: blueprints.Blueprint, text: Text, params: Callable[[], Tree], *, merges: bool
+) -> bool:
     """Writes the folder `model` of a run, and for LoRA also `adapter`.
 
     Args:
@@ -29,16 +29,20 @@ def write(
       model: the workload's.
       blueprint: of that model.
       text: the corpus, for its tokenizer.
-      params: returns the trained ones on the host; all processes of the run call it.
-      is_asked: whether the user keeps models. A pretrained one is written without that.
+      params: returns the trained ones; all processes of the run call it.
+      merges: whether LoRA matrices are also written merged into their model.
+
+    Returns:
+      Whether transformers or PEFT have a format for this model.
     """
-    writers = _writers(model, blueprint, text, is_asked=is_asked)
+    writers = _writers(model, blueprint, text, merges=merges)
     if not writers:
-        return
+        return False
     trained = params()
-    if jax.tree.structure(trained) != jax.tree.structure(jax.eval_shape(model.init, jax.random.key(0))):  # type: ignore[operator]
+    shapes = jax.eval_shape(model.init, jax.random.key(0))
+    if _processes.by_first("export", lambda: jax.tree.structure(trained) != jax.tree.structure(shapes)):  # type: ignore[operator]
         messages.note(f"The run in {folder} trains other arrays than the model's, so it is not exported.")
-        return
+        return False
     for name, save in writers.items() if _processes.index() == 0 else ():
         if _files.in_bucket(folder):
             with tempfile.TemporaryDirectory() as local:
@@ -47,21 +51,30 @@ def write(
         else:
             save(folder / name, trained)
         messages.note(f"The trained {name} is in {folder / name}")
+    return True
 
 
-def _writers(model: Any, blueprint: blueprints.Blueprint, text: Text, *, is_asked: bool) -> dict[str, Callable]:
+def _writers(model: Any, blueprint: blueprints.Blueprint, text: Text, *, merges: bool) -> dict[str, Callable]:
     """Functions `(folder, params)` by the names of their folders."""
-    tokenizer = None if text.tokenizer in ("", "characters", "bytes") else text.tokenizer
-    if isinstance(getattr(model, "model", model), models.Pretrained):
-        saves: dict[str, Callable] = {"adapter": models.save_adapter} if blueprint.lora else {}
-        # In bfloat16, merging would round away much of what LoRA has learned.
-        whole = functools.partial(models.save_pretrained, dtype="float32" if blueprint.lora else None)
-        saves |= {"model": whole} if blueprint.name or isinstance(model, models.Pretrained) else {}
-        return {
-            name: lambda folder, params, save=save: save(folder, model, params, tokenizer=tokenizer)
-            for name, save in saves.items()
-        }
-    found = registry.found("model", blueprint.name) if is_asked and blueprint.name and not blueprint.lora else None
+    is_plain = text.tokenizer in ("characters", "bytes")
+    tokenizer = None if is_plain or not text.tokenizer else text.tokenizer
+    base = getattr(model, "model", model)
+    if isinstance(base, models.Pretrained):
+
+        def whole(folder: Path, params: Tree) -> None:
+            # In bfloat16, merging would round away much of what LoRA has learned.
+            dtype = "float32" if blueprint.lora else None
+            models.save_pretrained(folder, model, params, dtype=dtype, tokenizer=tokenizer)
+            if is_plain:
+                _as_gpt2.write_plain_tokenizer(folder, text.characters)
+
+        def adapter(folder: Path, params: Tree) -> None:
+            models.save_adapter(folder, model, params, tokenizer=tokenizer)
+
+        has_adapter = bool(blueprint.lora) and not pretrained.is_untrained(blueprint.name)
+        has_whole = (blueprint.name or model is base) and (merges or not has_adapter)
+        return ({"adapter": adapter} if has_adapter else {}) | ({"model": whole} if has_whole else {})
+    found = registry.found("model", blueprint.name) if blueprint.name and not blueprint.lora else None
     if found is None or found.function is not models.transformer or "projection" in found.named:
         return {}
     heads = (blueprints.USUAL[models.transformer] | found.named)["heads"]

@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from jfed import _validate, data, messages
 from jfed._storage import _files
-from jfed.data import _corpus
+from jfed.data import _corpus, _splits
+from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import libsvm, pretrained
 from jfed.experiment._workloads.data.record import Data
@@ -17,6 +19,9 @@ EMBEDDED = "shakespeare"
 
 _PLAIN = ("characters", "bytes")
 _OF_TIME_SERIES = ("split", "time", "window", "horizon")
+_OF_CORPORA = (".txt", ".md", ".bin", ".npy")
+ENDINGS = (*_OF_CORPORA, ".json", ".jsonl", ".parquet", ".gz", ".zst")
+"""Of the shards of a corpus; those of a table make one only with a tokenizer."""
 _LENGTH = 128
 _HELD_OUT = 0.1  # at most, by default
 _IN_MEMORY = 2**24  # tokens, which take eight bytes each as examples
@@ -28,15 +33,42 @@ def is_corpus(options: Values, models: Sequence[Any]) -> bool:
     source = options["train"]
     if not isinstance(source, str | os.PathLike):
         return False
-    if options.keys() & {"tokenizer", "token_dtype"} or any(map(pretrained.is_name, models)):
+    if options.keys() & {"tokenizer", "token_dtype"} or any(map(_is_language_model, models)):
         return True
     if source == EMBEDDED:
         return "length" in options
+    if _splits.is_several(source):
+        return os.fspath(source).lower().endswith(_OF_CORPORA)
     path = _files.located(source)
     if options.keys() & {*of_reader("table"), *_OF_TIME_SERIES} - {"length", "encoding"}:
         return False
     is_prose = path.suffix.lower() in (".txt", ".md") and path.is_file() and not libsvm.is_file(path, options)
-    return is_prose or _corpus.holds_tokens(path)
+    return is_prose or _corpus.holds_tokens(path) or (path.is_dir() and _corpus.has_token_shards(path))
+
+
+def listed(source: Any) -> Any:
+    """The text that stands for a list of files of a corpus; any other source as it is."""
+    is_list = isinstance(source, list | tuple) and bool(source)
+    are_files = is_list and all(isinstance(one, str | os.PathLike) for one in source)
+    has_suffixes = are_files and all(os.fspath(one).lower().endswith(ENDINGS) for one in source)
+    return _splits.as_text(source) if has_suffixes else source
+
+
+def warn_of_shards(sources: Sequence[Any]) -> None:
+    """Warns if the data of several settings look like the shards of one corpus, as after a shell has expanded them."""
+    paths = [Path(one) for one in sources if isinstance(one, str | os.PathLike)]
+    for_training = [path for path in paths if _splits.split_of(Path(path.name)) in (None, "train")]
+    if _splits.are_shards(for_training) and paths[0].name.lower().endswith(ENDINGS):
+        start = os.path.commonprefix(list(map(str, for_training))).rstrip("0123456789")
+        messages.warn(
+            messages.DoubtfulData,
+            f"compare: the {len(paths)} files look like the shards of one corpus, and each trains a model of its own",
+            f"To train one model on all, give their folder, or '{start}*{paths[0].suffix}' in quotation marks",
+        )
+
+
+def _is_language_model(model: Any) -> bool:
+    return pretrained.is_name(model) or pretrained.is_untrained(model)
 
 
 def read(options: Values, models: Sequence[Any]) -> Data:
@@ -50,36 +82,46 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     _validate.at_least_one("compare", "test_tokens", tokens, "an evaluation reads at most so many")
     name, tokenizer = _tokenizer(options.get("tokenizer"), models)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
+    given |= {"tokenizer": tokenizer, "separator": _separator(options.get("join_rows"))}
+    splits = _splits.Splits(())
     if source == EMBEDDED:
         given.setdefault("client", "role")
-        corpus = _corpus.read(data.speeches(), tokenizer=tokenizer, **given)
+        corpus = _corpus.read(data.speeches(), **given)
     else:
-        corpus = _corpus.read(_files.located(source), tokenizer=tokenizer, **given)
-        test = _corpus.validation_file(_files.located(source)) if test is None else test
+        splits = _corpus.splits_of(source)
+        corpus = _corpus.read(list(splits.train), **given)
+        test = _corpus.validation_file(splits.train[0]) if test is None and len(splits.train) == 1 else test
     windows, tested = Windows.of(corpus.tokens, corpus.bounds, length), max(tokens // length, 1)
     clients = [client for client, size in zip(corpus.clients, windows.size, strict=False) if size]
-    windows = _with_a_window(source, windows)
-    if isinstance(test, str | os.PathLike):
-        other = _corpus.read(_files.located(test), tokenizer=tokenizer, like=corpus, **given | {"client": None})
-        train, held = windows, _with_a_window(test, Windows.of(other.tokens, other.bounds, length))
-    else:
-        other, (train, held) = corpus, _split(source, windows, test, tested)
+    windows, corpora = _with_a_window(source, windows), [corpus]
+
+    def held_out(shards: Sequence[Path]) -> Windows:
+        corpora.append(_corpus.read(list(shards), like=corpus, **given | {"client": None}))
+        return _with_a_window(shards[0], Windows.of(corpora[-1].tokens, corpora[-1].bounds, length))
+
+    of_test = _shards_to_test(test, splits)
+    train, held = (windows, held_out(of_test)) if of_test else _split(source, windows, test, tested)
+    is_apart = splits.validation and not {path.resolve() for path in splits.validation} & {*map(Path.resolve, of_test)}
+    validation = held_out(splits.validation) if is_apart else None
     text = Text(
         train=train,
         has_clients=bool(clients),
         is_in_memory=len(train) * length <= _IN_MEMORY,
         tested=tested,
-        vocabulary=max(corpus.vocabulary, other.vocabulary),
-        largest=max(corpus.largest, other.largest),
+        vocabulary=max(one.vocabulary for one in corpora),
+        largest=max(one.largest for one in corpora),
         checksum=corpus.checksum,
         tokenizer=name or "characters" * bool(corpus.characters),
         characters=corpus.characters,
+        stated=0 if name else corpus.stated,
+        validation=validation,
+        shards=len(splits.train) if splits.validation or splits.test else 0,
     )
     trained, evaluated = (train if text.is_in_memory else train.first(_SAMPLE)).population(), held.population(tested)
     return Data(
         train=trained if clients else trained.examples,
-        test=evaluated if clients and other is corpus else evaluated.examples,
-        name=options.get("data_name") or _files.located(source).absolute().name,
+        test=evaluated if clients and not of_test else evaluated.examples,
+        name=options.get("data_name") or _name_of(source, splits),
         kind="corpus",
         clients=clients,
         has_name_of_kit=source == EMBEDDED and "data_name" not in options,
@@ -87,14 +129,36 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     )
 
 
+def _shards_to_test(test: Any, splits: _splits.Splits) -> Sequence[Path]:
+    """Those that the option `test` names, or without it the test split, or else the validation split."""
+    if isinstance(test, str | os.PathLike):
+        own = _corpus.splits_of(test)
+        return own.test or own.validation or own.train
+    return () if test is not None else splits.test or splits.validation
+
+
+def _name_of(source: Any, splits: _splits.Splits) -> str:
+    if _splits.is_several(source) and "," in os.fspath(source):
+        return f"{splits.train[0].name} and {len(splits.train) - 1} more"
+    return _files.located(source).absolute().name
+
+
+def _separator(join_rows: Any) -> str | None:
+    """What stands between the rows that are joined; None if each is a document."""
+    join_rows = _by_name.meant("join_rows", join_rows, False)
+    if join_rows is None or isinstance(join_rows, bool):
+        return "" if join_rows else None
+    return str(join_rows).replace("\\n", "\n")
+
+
 def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
     """The name of the tokenizer, and what the reader takes for it; by default that of the pretrained models."""
-    of_models = sorted({pretrained.source_of(model) for model in models if pretrained.is_name(model)})
+    of_models = sorted(set(filter(None, map(pretrained.tokenizer_of, models))))
     if given is None and len(of_models) > 1:
         raise ValueError(f"compare(model): all models must read the same tokens. Give tokenizer={of_models[0]}.")
     given = next(iter(of_models), None) if given is None else given
-    if given in _PLAIN and of_models:
-        raise ValueError(f"compare(tokenizer={given}): {of_models[0]} was trained with its own. Leave it out.")
+    if given in _PLAIN and (trained := [pretrained.source_of(model) for model in models if pretrained.is_name(model)]):
+        raise ValueError(f"compare(tokenizer={given}): {min(trained)} was trained with its own. Leave it out.")
     if given is None:
         return "", None
     if not isinstance(given, str | os.PathLike):

@@ -12,6 +12,7 @@ import numpy as np
 
 from jfed import _marks
 from jfed.core import Population, Tree
+from jfed.data._corpus._token_shards import Joined
 from jfed.data.source import Source
 
 
@@ -19,13 +20,13 @@ from jfed.data.source import Source
 class Windows:
     """The windows of N clients, which stay where the tokens are."""
 
-    tokens: np.ndarray
+    tokens: np.ndarray | Joined
     length: int  # T
     start: np.ndarray  # [N] int64, the first token of each client
     size: np.ndarray  # [N] int64, its number of windows
 
     @classmethod
-    def of(cls, tokens: np.ndarray, bounds: np.ndarray, length: int) -> "Windows":
+    def of(cls, tokens: np.ndarray | Joined, bounds: np.ndarray, length: int) -> "Windows":
         """All windows of the clients between some bounds."""
         return cls(tokens, length, bounds[:-1], np.maximum(np.diff(bounds) - 1, 0) // length)
 
@@ -64,7 +65,10 @@ class Windows:
         """The windows of some numbers, which count through all clients, in the dtype of the tokens."""
         owner = np.searchsorted(self._ends, rows, side="right")
         starts = self.start[owner] + (rows - self._ends[owner] + self.size[owner]) * self.length
-        tokens = np.lib.stride_tricks.sliding_window_view(self.tokens, self.length + 1)[starts]
+        if isinstance(self.tokens, Joined):
+            tokens = self.tokens.windows(starts, self.length + 1)
+        else:
+            tokens = np.lib.stride_tricks.sliding_window_view(self.tokens, self.length + 1)[starts]
         return {"x": tokens[:, :-1], "y": tokens[:, 1:]}
 
     @functools.cached_property
@@ -75,6 +79,8 @@ class Windows:
         """The windows as views of the tokens, in their dtype."""
 
         def load(client: int) -> Tree:
+            if isinstance(self.tokens, Joined):
+                return self.read(np.arange(self._ends[client] - self.size[client], self._ends[client]))
             own = self.tokens[self.start[client] :][: self.size[client] * self.length + 1]
             return {"x": own[:-1].reshape(-1, self.length), "y": own[1:].reshape(-1, self.length)}
 
@@ -94,3 +100,6 @@ class Text(NamedTuple):
     checksum: str
     tokenizer: str  # its name; "" for a file of tokens without one
     characters: str  # those of the tokenizer "characters"
+    stated: int = 0  # the vocabulary that its files name, if they do
+    validation: Windows | None = None  # a split beside those for training and testing
+    shards: int = 0  # for training, if the names in a folder have told them from others

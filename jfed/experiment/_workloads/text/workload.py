@@ -17,10 +17,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, _validate, data, declare, parallel
+from jfed._distributed import _processes
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Sampler, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
+from jfed.experiment._described import described
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.clients import BATCHES, Clients, examples_of, key_of, length
 from jfed.experiment._workloads.distributed import batches, memory
@@ -30,10 +32,14 @@ from jfed.experiment._workloads.text import export
 from jfed.experiment._workloads.text.windows import Text, Windows
 from jfed.experiment._workloads.workload import Facts, Made, Outline, with_extras
 from jfed.experiment.options import names
+from jfed.experiment.plan import _recipe
+from jfed.experiment.throughput import Throughput, of_any_model
+from jfed.experiment.training._stepwise import Stepwise
 
 _LOGITS = 2**25  # that an evaluation computes at once
 _TOKENS = 2**12  # likewise
 _TRACED = 2  # windows of each client, with which the programs of a streamed run are checked
+_RATE_AT = "learning rate at"  # a value that no function can name
 _IN_MEMORY_ONLY = "needs all examples in memory, and this corpus is streamed. Leave it out."
 
 
@@ -43,12 +49,24 @@ class _Streamed(Clients):
 
     windows: Windows
     for_tuning_on: tuple[Windows, Windows]  # to train and to validate
+    validates: bool = False  # whether all runs train and validate so
+
+    @property
+    def validate(self) -> bool:
+        return self.validates
+
+    @functools.cached_property
+    def validation_examples(self) -> Tree:
+        return self.for_tuning_on[1].population(length(examples_of(self.test))).examples
 
     def for_tuning(self) -> tuple[Population, Tree]:
-        return self.of_seed(0)[0], self.for_tuning_on[1].population(length(examples_of(self.test))).examples
+        return self.of_seed(0)[0], self.validation_examples
+
+    def trained_windows(self, *, tunes: bool) -> Windows:
+        return self.for_tuning_on[0] if tunes or self.validates else self.windows
 
     def source(self, *, tunes: bool) -> data.Source:
-        return (self.for_tuning_on[0] if tunes else self.windows).source()
+        return self.trained_windows(tunes=tunes).source()
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
@@ -56,24 +74,40 @@ class _Language(examples.Examples):
     """What strategies and federated methods share."""
 
     text: Text
+    merges_lora: bool = True
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
-        """Adds the perplexity."""
-        return with_perplexity(super().evaluation(algorithm, declared, values))
+        """Adds the perplexity, and the columns of a validation split that chooses the round."""
+        evaluation, clients = with_perplexity(super().evaluation(algorithm, declared, values)), self.clients
+        if not (isinstance(clients, _Streamed) and clients.validates):
+            return evaluation
 
-    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> None:
+        def means(state: Tree, examples: Tree, population: Population) -> dict[str, jax.Array]:
+            validated = evaluation.means(state, clients.validation_examples, population)
+            return evaluation.means(state, examples, population) | {f"validation_{n}": x for n, x in validated.items()}
+
+        return evaluation._replace(means=means)
+
+    def export(self, folder: Path, params: Callable[[], Tree], *, is_asked: bool) -> bool:
         """Writes the model for transformers."""
-        export.write(folder, self.model, self.blueprint, self.text, params, is_asked=is_asked)
+        return export.write(folder, self.model, self.blueprint, self.text, params, merges=self.merges_lora)
 
     def description(self) -> Values:
         """Adds the whole corpus, of which `train` may be a part."""
-        return super().description() | {"train tokens": f"{len(self.text.train)} windows of {self.text.checksum}"}
+        own: Values = {"train tokens": f"{len(self.text.train)} windows of {self.text.checksum}"}
+        if isinstance(self.clients, _Streamed) and self.clients.validates:
+            own["validated on"] = described(self.clients.validation_examples)
+        return super().description() | own
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Counts tokens in place of examples."""
         text, window = self.text, self.text.train.length
         facts = super().caption(facts, outline._replace(training_examples=len(text.train) * window))
         tokens = f"the tokenizer {text.tokenizer} and " * bool(text.tokenizer)
+        if isinstance(self.clients, _Streamed) and self.clients.validates:
+            count = length(self.clients.validation_examples) * window
+            facts["validated"] = f"validation data, {count:,} further held-out tokens"
+            facts["chosen"] = facts["chosen"] and "on validation data"
         return facts | {
             "tokens": f"Next-token prediction with {tokens}a vocabulary of {text.vocabulary:,}. Length: {window}.",
             "test": f"{outline.test_examples * window:,} held-out tokens",
@@ -89,7 +123,7 @@ class _OnDevices(_Language, batches.Distributed):
     def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
         """Makes rounds whose batches are streamed."""
         steps, size, window = values["local_steps"], values["batch_size"], self.text.train.length
-        available = len(self.clients.for_tuning_on[0] if values["tune"] else self.clients.windows)
+        available = len(self.clients.trained_windows(tunes=bool(values["tune"])))
         if available < size:
             raise ValueError(
                 f"compare(batch_size={size}): the text has {available} windows of {window} tokens to train on, fewer "
@@ -109,7 +143,24 @@ class _OnDevices(_Language, batches.Distributed):
             return made.summarise(state, test, population) | {"steps_a_round": steps}
 
         algorithm = _declaration.wrapped(made.algorithm, round=round_fn)
-        return with_extras(made._replace(algorithm=algorithm, summarise=summarise), stream=stream)
+        throughput = functools.partial(self._throughput, steps * size)
+        counted = made._replace(algorithm=algorithm, summarise=summarise)
+        return with_extras(counted, stream=stream, throughput=throughput)
+
+    def for_method(self, values: Values) -> Values:
+        """Notes the learning rate of each step, before the optimizer that is made of it replaces its name."""
+        is_made = _by_name.declaration(values["method"]).is_strategy and "optimizer" in _by_name.takes(values["method"])
+        return super().for_method(values) | {_RATE_AT: _recipe.rate_at(values) if is_made else None}
+
+    def _stepwise(self, step: Algorithm, values: Values, at_once: int) -> Stepwise:
+        tokens = at_once * values["batch_size"] * self.text.train.length
+        rate_at = values.get(_RATE_AT)
+        return Stepwise(step, calls=values["local_steps"] // at_once, steps=at_once, tokens=tokens, rate_at=rate_at)
+
+    def _throughput(self, examples: int) -> Throughput:
+        with _processes.seen(self.is_together):
+            devices = _processes.devices()[: self.devices]
+        return of_any_model(self.model, examples=examples, length=self.text.train.length, devices=devices)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Its batches are drawn without replacement."""
@@ -144,7 +195,7 @@ class _AtClients(_Language):
         return super().caption(facts, outline) | ({"partition": "into consecutive parts"} if is_divided else {})
 
 
-def workload(request: Request) -> _Language:
+def workload(request: Request, *, merges_lora: bool = True) -> _Language:
     """Makes the workload of a corpus: that of strategies if the request has devices."""
     text = request.data.text
     assert text is not None
@@ -164,8 +215,14 @@ def workload(request: Request) -> _Language:
         )
     if has_devices or not text.is_in_memory:
         clients = _streamed(request, clients, text.train if text.has_clients else text.train.divided(clients.number))
-    fields = vars(plain) | {"clients": clients, "text": text, "metric": "loss", "unit": "tokens"}
-    fields["has_own_batches"] = has_devices
+    fields = vars(plain) | {
+        "clients": clients,
+        "text": text,
+        "merges_lora": merges_lora,
+        "metric": "loss",
+        "unit": "tokens",
+    }
+    fields |= {"has_own_batches": has_devices, "keeps_checkpoint": has_devices, "keeps_weights": True}
     fields["refuses"] = dict(plain.refuses) | {"augment": "it is not for a language model. Leave it out."}
     if text.tokenizer in ("", "characters"):
         fields["exposes"] = (
@@ -195,11 +252,13 @@ def _checked_logits(plain: examples.Examples, text: Text) -> int:
 def _streamed(request: Request, clients: Clients, windows: Windows) -> _Streamed:
     if asked := [name for name in (*names("scenario"), "partition") if request.values.get(name) is not None]:
         raise ValueError(f"compare({asked[0]}=...): it {_IN_MEMORY_ONLY}")
-    if request.validates or not isinstance(clients.validation, float) or isinstance(clients.test, float):
+    if not isinstance(clients.validation, float) or isinstance(clients.test, float):
         raise ValueError(f"compare: a choice of further test or validation data {_IN_MEMORY_ONLY}")
     held = min(int(clients.validation * len(windows)), length(examples_of(clients.test)))
+    of_source = None if "validation" in request.options else request.data.text and request.data.text.validation
+    for_tuning_on = windows.split(max(held, 1)) if of_source is None else (windows, of_source)
     fields: Any = vars(clients) | {"train": windows.first(_TRACED).population(), "partition": None}
-    return _Streamed(**fields, windows=windows, for_tuning_on=windows.split(max(held, 1)))
+    return _Streamed(**fields, windows=windows, for_tuning_on=for_tuning_on, validates=request.validates)
 
 
 def _in_epochs(steps: int, size: int, key: jax.Array) -> Sampler:

@@ -1,0 +1,27 @@
+"""Reads `gradient_accumulation_steps` as nanoGPT and transformers mean it: it multiplies the batch."""
+
+from jfed import _validate
+from jfed.experiment import _by_name
+from jfed.experiment.plan._design import Design
+
+NAME = "gradient_accumulation_steps"
+
+
+def in_own_terms(design: Design) -> Design:
+    """The design with the whole batch as `batch_size`, which `accumulate` divides; unless a function takes the name."""
+    given = [level for level in design.levels if NAME in level]
+    if not given or any(NAME in _by_name.taken_by(level) for level in design.levels):
+        return design
+    shared = dict(design.shared)
+    steps, size = (_by_name.meant(name, shared.pop(name, None)) for name in (NAME, "batch_size"))
+    others = [level for level in design.levels if level is not design.shared]
+    lists = [level.get(kind, {}) for level in design.levels for kind in ("tune", "grid")]
+    is_elsewhere = any(level.keys() & {NAME, "batch_size", "accumulate"} for level in (*others, *lists))
+    if is_elsewhere or size is None or shared.get("accumulate") is not None:
+        raise ValueError(
+            f"compare({NAME}=...): it multiplies one batch_size that all methods share. Give that, or else the whole "
+            "batch as batch_size and its microbatches as accumulate."
+        )
+    _validate.at_least_one("compare", NAME, steps, "it counts the batches of a step")
+    _validate.at_least_one("compare", "batch_size", size, "it counts the examples of a microbatch here")
+    return design._replace(shared=shared | {"batch_size": size * steps, "accumulate": steps})

@@ -1,0 +1,160 @@
+"""A strategy on a corpus logs, saves and stops between any two steps, and keeps the model that its table reports."""
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+import chex
+import jax
+import numpy as np
+import optax
+import pytest
+from helpers.cases import cases
+
+from jfed import checkpoint, experiment, models, report, run
+from jfed.experiment.training import _saver, _step_log
+
+TOKENS = np.cumsum(np.random.default_rng(0).integers(1, 4, 41 * 6), dtype=np.uint16) % 23
+SMALL = "transformer:width=8,layers=1,heads=2,dropout=0.1"
+OPTIONS = {"length": 6, "rounds": 4, "every": 2, "seeds": 1, "local_steps": 5, "batch_size": 8, "devices": 2}
+TIMES = {"seconds", "tokens_per_second", "mfu"}
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    TOKENS.tofile("tokens.bin")
+
+
+def compared(method="ring", model=SMALL, train="tokens.bin", **values):
+    return run.compare({"it": method}, model, train, **{"out": "run", "learning_rate": 0.02} | OPTIONS | values)
+
+
+def stopped_at(step, monkeypatch, **values):
+    """Sends SIGTERM when the loss of a step is known; returns the steps that the run has saved."""
+    add = _step_log.StepLog.add
+
+    def signalling(self, steps, loss):
+        add(self, steps, loss)
+        if steps == step:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    with monkeypatch.context() as patched, pytest.raises(SystemExit, match="143"):
+        patched.setattr(_step_log.StepLog, "add", signalling)
+        compared(**values)
+    return checkpoint.latest("run/it/checkpoints/between_rows")
+
+
+def results_in(out):
+    rows = [{name: x for name, x in row.items() if name not in TIMES} for row in report.rows(f"{out}/it")]
+    return rows, Path(out, "it/steps.csv").read_text(), Path(out, "it/model/model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("method", "step"),
+    cases(("ring", 12), further=[("fsdp", 2), ("single", 4), ("mesh:pipe=2", 16), ("zero2", 14), ("tensor", 11)]),
+)
+def test_a_run_stops_within_two_steps_of_sigterm_and_resumes_to_the_same_bits(method, step, monkeypatch):
+    assert stopped_at(step, monkeypatch, method=method) == step + 1
+    compared(method, resume=True)
+    compared(method, out="unbroken")
+    assert results_in("run") == results_in("unbroken")
+    assert [path.name for path in Path("run/it/checkpoints").iterdir()] == ["step_00000004"]
+
+
+def damage(folder):
+    next(path for path in sorted(folder.rglob("*")) if path.is_file() and path.name != "jfed.json").write_text("lost")
+
+
+@pytest.mark.parametrize("fault", cases(further=["damaged", "rows lost", "outdated", "half written"]))
+def test_a_checkpoint_between_rows_that_cannot_serve_is_passed_over(fault, monkeypatch):
+    stopped_at(12, monkeypatch)
+    between = Path("run/it/checkpoints/between_rows")
+    if fault == "damaged":
+        damage(between)
+    elif fault == "rows lost":
+        Path("run/it/metrics.jsonl").write_text("")
+    elif fault == "half written":
+        shutil.copytree(between / "step_00000013", between / "step_00000017.saving")
+    else:  # as if the run were killed between saving its last row and removing the older checkpoints
+        shutil.copytree(between, "kept")
+        compared(resume=True)
+        shutil.copytree("kept", between)
+        Path("run/it/summary.json").unlink()
+    compared(resume=True)
+    compared(out="unbroken")
+    assert results_in("run") == results_in("unbroken")
+
+
+def test_a_run_saves_by_the_clock_before_its_first_evaluation(monkeypatch):
+    saved, save = [], checkpoint.save
+    monkeypatch.setattr(_saver, "_PAUSE", 0.0)
+    monkeypatch.setattr(_saver, "_SHARE", 1e9)
+    monkeypatch.setattr(checkpoint, "save", lambda *given: saved.append(given[0].name) or save(*given))
+    compared(rounds=1, every=1)
+    assert saved[0] == "between_rows" and saved[-1] == "checkpoints"
+
+
+def test_the_log_has_each_step_and_a_row_the_mean_of_its_last_round_its_rate_and_its_mfu():
+    curves = compared(warmup=4, lr_schedule="cosine:0.1")["it"]
+    steps, losses = np.loadtxt("run/it/steps.csv", delimiter=",", skiprows=1).T
+    assert steps.tolist() == list(range(1, 21))
+    np.testing.assert_allclose(curves["train_loss"][0], [losses[5:10].mean(), losses[15:].mean()], rtol=1e-6)
+    schedule = optax.warmup_cosine_decay_schedule(0, 0.02, 4, 20, 0.002)
+    np.testing.assert_allclose(curves["learning_rate"][0], [schedule(9), schedule(19)], rtol=1e-5)
+    assert 0 < curves["mfu"][0, -1] < 1 and "mfu" in report.read_comparison("run").table(columns=["mfu"]).lower()
+
+
+@pytest.mark.parametrize("method", cases(further=["diloco", "ring"]))
+def test_a_run_takes_no_step_beyond_those_asked_for(method):
+    steps = []
+
+    def counting(learning_rate):
+        counted = optax.stateless(lambda updates, params: jax.debug.callback(lambda: steps.append(1)) or updates)
+        return optax.chain(counted, optax.sgd(learning_rate))
+
+    curves = compared(method, devices=1, optimizer=counting, rounds=1)["it"]
+    jax.effects_barrier()
+    assert len(steps) == 5 and curves["step_seconds"][0, -1] > 0 and curves["device_bytes"][0, -1] > 0
+
+
+def loss_of(model, params, tokens):
+    x, y = (tokens[first:][: (len(tokens) - 1) // 6 * 6].reshape(-1, 6).astype(int) for first in (0, 1))
+    return float(optax.softmax_cross_entropy_with_integer_labels(model.apply(params, x), y).mean())
+
+
+@pytest.mark.parametrize("choice", cases({"patience": 2}, further=[{"result": "validation"}, {"result": "best"}]))
+def test_the_exported_model_is_the_one_that_the_table_reports(choice):
+    """The held-out splits have other tokens, so an early round is best."""
+    Path("corpus").mkdir()
+    held_out = {
+        "val": np.random.default_rng(1).integers(0, 23, 61),
+        "test": np.random.default_rng(2).integers(0, 23, 61),
+    }
+    for name, tokens in (held_out | {"train": TOKENS}).items():
+        np.save(f"corpus/{name}_000.npy", tokens)
+    result = compared(train="corpus", every=1, rounds=8, **choice)
+    (chosen,), curves, exported = result.chosen_round("it"), result["it"], models.pretrained("run/it/model")
+    assert chosen < report.rows("run/it")[-1]["round"]
+    assert loss_of(*exported, held_out["test"]) == pytest.approx(result.final("it")[0], rel=1e-4)
+    if choice != {"result": "best"}:
+        assert loss_of(*exported, held_out["val"]) == pytest.approx(np.nanmin(curves["validation_loss"]), rel=1e-4)
+
+
+@pytest.mark.parametrize("method", cases("ring", further=["fedavg"]))
+def test_a_model_that_transformers_cannot_read_is_kept_as_arrays(method):
+    own = {"devices": None, "num_clients": 2} if method == "fedavg" else {}
+    result = compared(method, "char_gru:4,8", **own)
+    assert loss_of(*experiment.load_model("run", "it"), TOKENS[216:241]) == pytest.approx(result.final("it")[0], 1e-5)
+
+
+@pytest.mark.parametrize(("method", "size"), cases(("ring", 3), further=[("fsdp", 3), ("single", 2), ("ring", 2)]))
+def test_gradient_accumulation_steps_multiply_the_batch(method, size):
+    """Two devices cannot share a microbatch of 3, so each takes whole ones."""
+    options = {"model": "char_gru:4,8", "rounds": 1}
+    found = compared(method, batch_size=size, gradient_accumulation_steps=4, **options)
+    assert found["it"]["trained_tokens"][0, -1] == 5 * 4 * size * 6
+    compared(method, batch_size=4 * size, out="whole", **options)
+    ours, whole = (experiment.load_model(out, "it")[1] for out in ("run", "whole"))
+    chex.assert_trees_all_close(ours, whole, atol=2e-4)
