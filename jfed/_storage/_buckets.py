@@ -4,6 +4,7 @@ A bucket holds whole objects by name. It has no folders, links, locks or renamin
 """
 
 import atexit
+import contextlib
 import dataclasses
 import errno
 import fnmatch
@@ -17,12 +18,16 @@ from pathlib import PurePosixPath
 from types import SimpleNamespace
 from typing import Any
 
+from jfed import messages
+
 SCHEMES = {"gs": "gcs", "s3": "s3"}
 """TensorStore's driver for each."""
 
 _PAUSE = 5.0  # seconds between two appends that are sent; Google allows one write a second to an object
 _RETRIES = {"max_retries": 8, "initial_delay": "1s", "max_delay": "32s"}  # about two minutes
 _FIRST_ANSWER = 20.0  # seconds, after which a bucket counts as unreachable
+_SILENT, _LAST_ANSWER = 30.0, 1800.0  # seconds after which a later request is named, and then given up
+_SLOWEST = 1e6  # bytes that an upload sends in a second
 
 
 @dataclasses.dataclass(frozen=True, order=True)
@@ -171,9 +176,22 @@ class BucketPath:
         _appended.send()
         store = _store(self)
         try:
-            return getattr(store, method)(*args, **kwargs).result()
+            size = sum(len(x) for x in args if isinstance(x, bytes | bytearray))
+            return self._answer(getattr(store, method)(*args, **kwargs), size)
         except ValueError as error:  # TensorStore's type for all failures
             raise OSError(errno.EIO, _reason(error), str(self)) from error
+
+    def _answer(self, request: Any, size: int) -> Any:
+        """Waits for a request that sends so many bytes. A short outage must not end a long run, nor pass unseen."""
+        with contextlib.suppress(TimeoutError):
+            return request.result(_SILENT)
+        limit = _LAST_ANSWER + size / _SLOWEST
+        messages.note(f"{self} has not answered in {_SILENT:g} s; waiting for up to {limit / 60:.0f} more minutes")
+        try:
+            return request.result(limit)
+        except TimeoutError:
+            request.cancel()
+            raise OSError(errno.ETIMEDOUT, "the bucket does not answer", str(self)) from None
 
 
 class _Upload(io.BytesIO):

@@ -36,7 +36,17 @@ from jfed import (
 )
 from jfed.core import Tree
 from jfed.data import _index_lists
-from jfed.experiment import _bigram, _by_name, _dp_fedavg, _optimizers, _servers, _spelling, _strategies, _vertical
+from jfed.experiment import (
+    _bigram,
+    _by_name,
+    _configured,
+    _dp_fedavg,
+    _optimizers,
+    _servers,
+    _spelling,
+    _strategies,
+    _vertical,
+)
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 
@@ -263,6 +273,8 @@ def maker(
       A function that makes that call, without running a user's file again.
     """
     function, unnamed, named = found(kind, given) if isinstance(given, str) else Found(given, [], {})
+    if kind == "model" and not unnamed and "config" not in named:
+        function = _configured.by_fields(function)
     parameters = _by_name.named(function)
     own = _with_names(given, unnamed, [name for name in parameters if name not in supplied], named)
     passes_on = kind == "model" and _by_name.takes(function) != parameters.keys()  # it has **options

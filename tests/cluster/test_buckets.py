@@ -10,6 +10,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import types
 import urllib.request
 from pathlib import Path
 
@@ -281,3 +282,13 @@ def test_two_processes_write_a_comparison_to_a_server(served, tmp_path):
     chex.assert_trees_all_equal(*(experiment.load_model(tmp_path / name, "scaffold")[1] for name in "ab"))
     ((_, error),) = ended(process(*command, url.replace("bucket", "missing"), **variables), code=1)
     assert error.splitlines()[-1].startswith("error: ") and "missing" in error
+
+
+def test_a_bucket_that_falls_silent_is_named_and_then_given_up(monkeypatch, caplog):
+    promise, request = tensorstore.Promise.new()
+    monkeypatch.setattr(_buckets, "_store", lambda path: types.SimpleNamespace(write=lambda *given: request))
+    monkeypatch.setattr(_buckets, "_SILENT", 0.01)
+    monkeypatch.setattr(_buckets, "_LAST_ANSWER", 0.01)
+    with caplog.at_level("INFO", "jfed"), pytest.raises(OSError, match="does not answer.*gs://bucket/a run/rows"):
+        (FOLDER / "rows").write_bytes(b"1")
+    assert "gs://bucket/a run/rows has not answered" in caplog.text and promise is not None

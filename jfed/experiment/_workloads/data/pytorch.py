@@ -1,5 +1,6 @@
 """Converts the PyTorch modules and data sets that a comparison is given."""
 
+import copy
 import functools
 import inspect
 import sys
@@ -10,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import data, messages, models
+from jfed import _torch, data, messages, models
 from jfed.core import Population, Tree
 from jfed.models.pytorch import logits_among
 
@@ -50,6 +51,8 @@ def converted(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> mo
       The model, which takes the inputs as they are stored. Their last axis is that of the channels if it is short, as
       that of images is, or if the module takes them only so.
     """
+    if len(shape) == 1 and jnp.issubdtype(dtype, jnp.integer):
+        return _of_tokens(module, shape, dtype, outputs)
     are_images = len(shape) > 2 and shape[-1] <= _MOST_CHANNELS < shape[0]
     try:
         return _converted(module, shape, dtype, outputs, has_channels_last=are_images)
@@ -60,6 +63,31 @@ def converted(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> mo
             return _converted(module, shape, dtype, outputs, has_channels_last=True)
         except ValueError:
             raise error from None
+
+
+def _of_tokens(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> models.Model:
+    """Converts a module for tokens [B, T]. nanoGPT's predicts only the last position unless it is given `targets`."""
+    model = _converted(module, shape, dtype, outputs, has_channels_last=False)
+    x = jax.ShapeDtypeStruct((2, *shape), dtype)
+    logits = jax.eval_shape(lambda key, x: model.apply(model.init(key), x), jax.random.key(0), x)
+    if shape[0] == 1 or getattr(logits, "shape", None) != (2, 1, outputs):
+        return model
+    given = (
+        _with_targets(copy.deepcopy(module)) if _torch.is_a(module, "nn.Module") else lambda: _with_targets(module())
+    )
+    return _converted(given, shape, dtype, outputs, has_channels_last=False)
+
+
+def _with_targets(module: Any) -> Any:
+    """Makes a module pass its tokens as its `targets` too, if it takes any; the loss that it returns is not used."""
+    kind = type(module)
+    if "targets" in inspect.signature(module.forward).parameters:
+
+        def forward(self: Any, tokens: Any) -> Any:
+            return kind.forward(self, tokens, targets=tokens.long())[0]
+
+        module.__class__ = type(kind.__name__, (kind,), {"forward": forward, "__module__": kind.__module__})
+    return module
 
 
 def _converted(module: Any, shape: Sequence[int], dtype: str, outputs: int, *, has_channels_last: bool) -> models.Model:
