@@ -87,15 +87,21 @@ def is_transformed() -> bool:
     return not isinstance(core.trace_ctx.trace, core.EvalTrace)
 
 
+def traces_around() -> list[Any]:
+    """The objects that record the operations which are called now, from the innermost transformation outwards."""
+    from jax._src import core
+
+    traces: list[Any] = [core.trace_ctx.trace]
+    while isinstance(traces[-1], core.Trace) and not isinstance(traces[-1], core.EvalTrace):
+        traces.append(getattr(traces[-1], "parent_trace", None))
+    return traces[:-1]
+
+
 def is_differentiated() -> bool:
     """Whether this is called under a derivative."""
-    from jax._src import core
     from jax._src.interpreters import ad
 
-    trace: Any = core.trace_ctx.trace
-    while isinstance(trace, core.Trace) and not isinstance(trace, ad.JVPTrace | ad.LinearizeTrace):
-        trace = getattr(trace, "parent_trace", None)
-    return trace is not None
+    return any(isinstance(trace, ad.JVPTrace | ad.LinearizeTrace) for trace in traces_around())
 
 
 def trace_of(x: jax.core.Tracer) -> Any:

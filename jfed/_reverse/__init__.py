@@ -19,7 +19,7 @@ So a public function whose roots may meet 0, or whose loops have a traced length
 
 from jfed._reverse.call import call, calling
 from jfed._reverse.mending import constant_for_optimizers, for_optimizers
-from jfed._reverse.trained import as_trained, exact_after_training
+from jfed._reverse.trained import as_trained, exact_after_training, note_round
 
 __all__ = [
     "as_trained",
@@ -28,4 +28,5 @@ __all__ = [
     "constant_for_optimizers",
     "exact_after_training",
     "for_optimizers",
+    "note_round",
 ]

@@ -2,7 +2,8 @@
 
 The gradient of a model with batch normalisation is no derivative: at its running statistics it is their update, or 0.
 An optimizer needs that, but a loss after training would pass it back through the rounds. A model cannot see which of
-the two it is asked for, so training notes the tracers that it returns. A gradient for an optimizer makes new ones.
+the two it is asked for, so training notes the tracers that it returns, and a round also the transformations around it,
+whose tracers may come from it through a user's loop. A gradient for an optimizer makes new ones.
 """
 
 import functools
@@ -20,6 +21,12 @@ from jfed.core import Tree
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()
+_around_rounds: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def note_round() -> None:
+    """Notes the transformations under which a round is called now."""
+    _around_rounds.update(compatibility.traces_around())
 
 
 def as_trained(results: Tree) -> Tree:
@@ -44,8 +51,9 @@ def _holds_result(arguments: Tree) -> bool:
     """Not if a later gradient, which is for an optimizer, has made new running statistics beside trained weights."""
     from jfed.statistics import is_running
 
-    traces = {compatibility.trace_of(x) for x in jax.tree.leaves(arguments) if id(x) in _results} if _results else ()
-    if not traces:
+    if not (_results or _around_rounds):
         return False
+    traces = {compatibility.trace_of(x) for x in jax.tree.leaves(arguments) if id(x) in _results}
     running = jax.tree.leaves(list(filter(is_running, jax.tree.leaves(arguments, is_leaf=is_running))))
-    return all(compatibility.trace_of(x) in traces for x in running if isinstance(x, jax.core.Tracer))
+    of_running = {compatibility.trace_of(x) for x in running if isinstance(x, jax.core.Tracer)}
+    return bool(traces or of_running) and all(trace in traces or trace in _around_rounds for trace in of_running)

@@ -13,6 +13,7 @@ import pytest
 from helpers.cases import cases
 
 from jfed import checkpoint, experiment, models, report, run
+from jfed.experiment._workloads.text import workload
 from jfed.experiment.training import _saver, _step_log
 
 TOKENS = np.cumsum(np.random.default_rng(0).integers(1, 4, 41 * 6), dtype=np.uint16) % 23
@@ -53,7 +54,10 @@ def results_in(out):
 
 @pytest.mark.parametrize(
     ("method", "step"),
-    cases(("ring", 12), further=[("fsdp", 2), ("single", 4), ("mesh:pipe=2", 16), ("zero2", 14), ("tensor", 11)]),
+    cases(
+        ("ring", 16),
+        further=[("ring", 12), ("fsdp", 2), ("single", 4), ("mesh:pipe=2", 16), ("zero2", 14), ("tensor", 11)],
+    ),
 )
 def test_a_run_stops_within_two_steps_of_sigterm_and_resumes_to_the_same_bits(method, step, monkeypatch):
     assert stopped_at(step, monkeypatch, method=method) == step + 1
@@ -61,6 +65,16 @@ def test_a_run_stops_within_two_steps_of_sigterm_and_resumes_to_the_same_bits(me
     compared(method, out="unbroken")
     assert results_in("run") == results_in("unbroken")
     assert [path.name for path in Path("run/it/checkpoints").iterdir()] == ["step_00000004"]
+
+
+@pytest.mark.parametrize("method", cases("ring", further=["fsdp", "diloco"]))
+def test_single_steps_train_as_whole_rounds_do(method, monkeypatch):
+    """The model has dropout, so the keys of the steps matter."""
+    found = compared(method)["it"]
+    monkeypatch.setattr(workload._OnDevices, "_stepwise", lambda *given: None)
+    expected = compared(method, out="rounds")["it"]
+    for column in ("loss", "train_loss", "trained_tokens"):
+        np.testing.assert_allclose(found[column], expected[column], rtol=1e-5)
 
 
 def damage(folder):

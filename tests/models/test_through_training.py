@@ -11,10 +11,10 @@ import pytest
 from flax import nnx
 from helpers import through_training as job
 from helpers.cases import cases
-from helpers.derivatives import check_forward, check_reverse, moved
+from helpers.derivatives import check_forward, check_reverse, differences, moved
 from helpers.float64 import enable_x64
 
-from jfed import clients, local, mesh, models, statistics
+from jfed import algorithms, clients, data, local, mesh, models, sampling, statistics
 
 ROWS, IMAGES, TOKENS = job.examples_of((5,)), job.examples_of((8, 8, 3)), job.examples_of((4,), (4,))
 WIDE = {"dtype": jnp.float64, "param_dtype": jnp.float64}
@@ -155,6 +155,32 @@ def test_a_gradient_by_the_statistics_alone_after_training_still_updates_them():
     found, expected = jax.jit(lambda: gradient(trained()))(), jax.jit(gradient)(trained())
     assert optax.tree.norm(expected) > 0.01
     jax.tree.map(np.testing.assert_allclose, found, expected)
+
+
+def in_own_loop(method, first, cohort):
+    return jax.lax.scan(lambda state, t: method.round(state, cohort, job.KEY), first, jnp.arange(2))[0].params
+
+
+def computed_with(method, first, cohort):
+    return optax.tree.scale(0.9, jax.checkpoint(method.round)(first, cohort, job.KEY)[0].params)
+
+
+@pytest.mark.parametrize("is_compiled_first", cases(False, further=[True]))
+@pytest.mark.parametrize("trained", cases(in_own_loop, further=[computed_with]))
+def test_the_derivative_is_true_after_a_loop_or_a_computation_of_ones_own(trained, is_compiled_first):
+    model, examples = MODELS["Linen, BatchNorm"]()
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH)
+    method = algorithms.fedavg(work, client_map=clients.lanes(1))
+    cohort = sampling.full(steps=work.steps)(data.population(examples, job.SIZES), job.KEY, 0)
+
+    def tested(changes):
+        first = method.init(moved(job.first_of(model), changes[0]))
+        return job.all_three(model, trained(method, first, cohort), examples)
+
+    function = jax.jit(tested) if is_compiled_first else tested
+    np.testing.assert_allclose(
+        jax.jit(jax.grad(function))(np.zeros(1)), differences(jax.jit(tested), np.zeros(1)), 1e-6
+    )
 
 
 def of_features(model, params, examples):

@@ -103,4 +103,11 @@ FAULTS = [
         "1",
         "tests/clients/test_maps.py -k more_steps_than_max_steps",
     ),
+    Fault(
+        "reverse: a round in a user's loop is not noted",
+        "jfed/_reverse/trained.py",
+        "    _around_rounds.update(compatibility.traces_around())\n",
+        "",
+        "tests/models/test_through_training.py -k ones_own",
+    ),
 ]

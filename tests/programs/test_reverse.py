@@ -12,7 +12,7 @@ from helpers.cases import cases
 from jax import lax
 
 from jfed import _reverse, mesh
-from jfed._jax import programs
+from jfed._jax import bodies, programs
 from jfed._jax.equality import content, digest
 from jfed._reverse import tape
 
@@ -78,8 +78,8 @@ def test_a_sum_that_a_loop_carries_is_not_stored():
     def summed(x, steps):
         return _reverse.call(lambda: lax.fori_loop(0, steps, lambda t, total: total + jnp.sin(x * t), 0 * x)).sum()
 
-    compiled = jax.jit(jax.grad(summed)).lower(jnp.ones(10_000), 5).compile()
-    assert compiled.memory_analysis().temp_size_in_bytes < 8 * 40_000
+    program = jax.make_jaxpr(jax.grad(summed))(jnp.ones(10_000), 5)
+    assert max(v.aval.size for eqn in bodies.equations(program.jaxpr) for v in eqn.outvars) == 10_000
 
 
 def nested(loop, rate, x, steps):
@@ -163,9 +163,9 @@ def test_a_result_without_a_cotangent_may_have_an_infinite_derivative():
         def both(t, carry):
             return carry[0] * x, carry[1] + jnp.log(carry[0] - 1)
 
-        return _reverse.call(lambda: lax.fori_loop(0, steps, both, (1.0, 0.0)))[0]
+        return _reverse.call(lambda: lax.fori_loop(0, steps, both, (x / 2, 0.0)))[0]
 
-    close(jax.jit(jax.grad(logged))(2.0, 3), 12.0)
+    close(jax.jit(jax.grad(logged))(2.0, 3), 16.0)
 
 
 def test_a_root_has_the_derivative_0_at_0_and_its_own_elsewhere():

@@ -51,6 +51,7 @@ def entered(round_fn: Callable) -> Callable:
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
+        _reverse.note_round()
         with _in_round():
             if compatibility.checks_types():
                 return _varying.on_each_device("round", functools.partial(reversible, **kwargs), *args)
@@ -190,6 +191,7 @@ class _JittedRound(Jitted):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not _is_in_round.get():
+            _reverse.note_round()  # also if JAX has kept its trace
             return super().__call__(*args, **kwargs)
         _check_on_device(jax.tree.leaves((args, kwargs)))
         return self._within_round(*args, **kwargs)
