@@ -64,11 +64,13 @@ def split_of(path: Path) -> str | None:
 
 
 def by_names(folder: Path, files: Sequence[Path]) -> Splits:
-    """Sorts the files of a folder into splits, if some are named for training and some are held out."""
+    """Sorts the files of a folder into splits, if some are named for training, some are held out, and few neither."""
     found: dict[str | None, list[Path]] = {}
     for file in files:
         found.setdefault(split_of(file.relative_to(folder)), []).append(file)
     if "train" not in found or not found.keys() & {"validation", "test"}:
+        return Splits(files)
+    if 2 * len(found.get(None, ())) >= len(files):  # such as books, of which two have those words in their titles
         return Splits(files)
     return Splits(*(found.get(split, ()) for split in (*_WORDS, None)))
 

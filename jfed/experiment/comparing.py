@@ -30,7 +30,7 @@ from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
-from jfed.experiment.plan import _local_only, _planning, _routing
+from jfed.experiment.plan import _accumulation, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _debugging, _jobs, _registering, _running, _tasks
 from jfed.experiment.training._beginning import in_folder
@@ -282,7 +282,8 @@ def _compared(
         plans, runs, relabelled = _registering.registered(whole, call)
     if is_first and not isinstance(out, report.Run):
         saved = {name: x for name, x in options.items() if name not in (*names(saved=False), "test")}
-        arguments = design.shared | saved | {"seeds": seeds, "metric": options["metric"] or goal.metric}
+        arguments = _accumulation.to_repeat(design) | saved
+        arguments |= {"seeds": seeds, "metric": options["metric"] or goal.metric}
         arguments |= {"order": dict(call.orders)} if "order" in options else {}
         with _folder.locked(whole.folder):
             _folder.set_config(whole.folder, whole.config | {"rounds": design.shared["rounds"]})

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
+from jfed._distributed import _explicit
 from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed.core import Tree
 from jfed.models import _vocabulary
@@ -33,6 +34,8 @@ def unapplied(predict: Callable[[], tuple[Any, Tree]], params: Tree, y: Any) -> 
     longest = max((size for x in jax.tree.leaves(params) for size in jnp.shape(x)), default=0)
     if jnp.ndim(y) != 2 or not _vocabulary.is_large(jnp.size(y), longest) or _vocabulary.is_split.value:
         return predict()
+    if jax.sharding.get_abstract_mesh().explicit_axes or _explicit.mesh_of((params, y)) is not None:
+        return predict()  # whose types the user has chosen
     program, shapes = jax.make_jaxpr(predict, return_shape=True)()
     flat, logits = passes.inline(program, _CLOSED).program, shapes[0]
     is_array = isinstance(logits, jax.ShapeDtypeStruct) and logits.shape[:-1] == jnp.shape(y)

@@ -92,7 +92,8 @@ def _sums(h: jax.Array, out: Tree, most: int = _CHUNK) -> _Sums:
         logits = jnp.where(start + jnp.arange(chunk)[None] >= first, logits, -jnp.inf)
         largest = jax.lax.stop_gradient(jnp.maximum(sums.largest, logits.max(1)))
         best = jnp.where(largest > sums.largest, (start + logits.argmax(1)).astype(dtype), sums.best)
-        kept, weights = jnp.exp(sums.largest - largest), jnp.exp(logits - largest[:, None])
+        shift = jnp.where(largest == -jnp.inf, 0, largest)  # a bias may rule out whole chunks
+        kept, weights = jnp.exp(sums.largest - shift), jnp.exp(logits - shift[:, None])
         table = part["embedding"].astype(h.dtype)
         rows = jnp.matmul((weights * slopes).astype(h.dtype), table, preferred_element_type=dtype)
         return _Sums(largest, best, kept * sums.exponentials + weights.sum(1), kept[:, None] * sums.rows + rows), None

@@ -12,6 +12,7 @@ from helpers import tiny_models
 from helpers.cases import cases
 
 from jfed import data, messages, run
+from jfed.__main__ import main
 from jfed.data import _corpus, _splits
 from jfed.data._corpus import _token_shards
 from jfed.experiment._workloads.text import reading
@@ -75,6 +76,7 @@ def test_a_window_runs_on_over_the_ends_of_shards(large):
         ("c4-train.00000 c4-train.00001 c4-validation.00000", ([0, 1], [2], [], [])),
         ("train/0 test/0 dev/0 notes", ([0], [2], [1], [3])),
         ("test/wiki_train test/wiki_valid", ([0], [1], [], [])),
+        ("the_train the_test emma ulysses", ([0, 1, 2, 3], (), (), ())),
         ("contest trainers test_pilot", ([0, 1, 2], (), (), ())),
     ],
 )
@@ -169,6 +171,15 @@ def test_a_family_has_the_vocabulary_that_the_header_names():
 def test_rows_are_documents_or_joined_to_one_text(separator, text):
     corpus = _corpus.read([{"text": row} for row in ("a b", "", "c\n")], tokenizer="bytes", separator=separator)
     assert bytes(corpus.tokens.tolist()).decode() == text
+
+
+def test_a_text_between_rows_is_given_on_the_command_line_and_characters_come_from_all_splits():
+    Path("lines").mkdir()
+    for split, row in (("train", "a b"), ("test", "a c")):
+        Path(f"lines/{split}.jsonl").write_text(f'{{"text": "{row}"}}\n' * 40)
+    words = "--methods single --devices 1 --data lines --tokenizer characters --length 6 --rounds 1 --seeds 1 --out run"
+    assert not main(["compare", *words.split(), "--join-rows", "|\\n", "--model", "char_gru:4,8", "--batch-size", "4"])
+    assert json.loads(Path("run/data.json").read_text())["tokens"]["characters"] == "\n abc|"
 
 
 @pytest.mark.slow

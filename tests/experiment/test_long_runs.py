@@ -12,7 +12,7 @@ import optax
 import pytest
 from helpers.cases import cases
 
-from jfed import checkpoint, experiment, models, report, run
+from jfed import checkpoint, experiment, messages, models, report, run
 from jfed.experiment._workloads.text import workload
 from jfed.experiment.training import _saver, _step_log
 
@@ -138,9 +138,9 @@ def loss_of(model, params, tokens):
     return float(optax.softmax_cross_entropy_with_integer_labels(model.apply(params, x), y).mean())
 
 
-@pytest.mark.parametrize("choice", cases({"patience": 2}, further=[{"result": "validation"}, {"result": "best"}]))
-def test_the_exported_model_is_the_one_that_the_table_reports(choice):
-    """The held-out splits have other tokens, so an early round is best."""
+@pytest.fixture
+def held_out():
+    """The held-out splits of the folder "corpus" have other tokens, so an early round is best."""
     Path("corpus").mkdir()
     held_out = {
         "val": np.random.default_rng(1).integers(0, 23, 61),
@@ -148,12 +148,37 @@ def test_the_exported_model_is_the_one_that_the_table_reports(choice):
     }
     for name, tokens in (held_out | {"train": TOKENS}).items():
         np.save(f"corpus/{name}_000.npy", tokens)
+    return held_out
+
+
+FEDERATED = {"result": "validation", "method": "fedavg", "devices": None, "num_clients": 2, "optimizer": "adamw"}
+
+
+@pytest.mark.parametrize(
+    "choice", cases({"patience": 2}, further=[{"result": "validation"}, {"result": "best"}, FEDERATED])
+)
+def test_the_exported_model_is_the_one_that_the_table_reports(choice, held_out):
     result = compared(train="corpus", every=1, rounds=8, **choice)
     (chosen,), curves, exported = result.chosen_round("it"), result["it"], models.pretrained("run/it/model")
     assert chosen < report.rows("run/it")[-1]["round"]
     assert loss_of(*exported, held_out["test"]) == pytest.approx(result.final("it")[0], rel=1e-4)
     if choice != {"result": "best"}:
         assert loss_of(*exported, held_out["val"]) == pytest.approx(np.nanmin(curves["validation_loss"]), rel=1e-4)
+
+
+@pytest.mark.slow
+def test_another_choice_of_the_round_exports_the_last_model_again_or_says_which_is_kept(held_out):
+    options = {"train": "corpus", "every": 1, "rounds": 8, "resume": True}
+    best = compared(result="best", **options).final("it")[0]
+    with pytest.warns(messages.Notice, match="models.npz is the model of round 8, and the table reports round"):
+        compared(result="best", keep_models=True, **options)
+    assert loss_of(*models.pretrained("run/it/model"), held_out["test"]) == pytest.approx(best, rel=1e-4)
+    last = compared(result="last", **options).final("it")[0]
+    assert last > best
+    for model in (models.pretrained("run/it/model"), experiment.load_model("run", "it")):
+        assert loss_of(*model, held_out["test"]) == pytest.approx(last, rel=1e-4)
+    with pytest.warns(messages.Notice, match="it/model is the model of round 8"):
+        compared(result="best", **options)
 
 
 @pytest.mark.parametrize("method", cases("ring", further=["fedavg"]))
@@ -169,6 +194,9 @@ def test_gradient_accumulation_steps_multiply_the_batch(method, size):
     options = {"model": "char_gru:4,8", "rounds": 1}
     found = compared(method, batch_size=size, gradient_accumulation_steps=4, **options)
     assert found["it"]["trained_tokens"][0, -1] == 5 * 4 * size * 6
+    stored = Path("run/config.yaml").read_text()
+    assert f"batch_size: {size}\n" in stored and "gradient_accumulation_steps: 4" in stored
+    assert "accumulate:" not in stored
     compared(method, batch_size=4 * size, out="whole", **options)
     ours, whole = (experiment.load_model(out, "it")[1] for out in ("run", "whole"))
     chex.assert_trees_all_close(ours, whole, atol=2e-4)

@@ -1,5 +1,6 @@
 """A loss over a large vocabulary goes through a trained last layer in chunks, in any model that ends in one."""
 
+import contextlib
 import functools
 
 import chex
@@ -75,6 +76,23 @@ def test_the_loss_its_derivatives_and_the_metrics_are_those_of_all_logits(name, 
         np.testing.assert_allclose(x, y, atol=tolerance * (np.abs(y).max() + 1e-2))
     best = model.apply(params, BATCH["x"]).argmax(-1)
     assert models.metrics(model)(params, BATCH | {"y": best})["accuracy"][0].sum() == best.size
+
+
+@pytest.mark.parametrize("is_explicit", cases(False, further=[True]))
+def test_a_bias_may_rule_out_tokens_and_a_batch_may_have_an_explicit_axis(is_explicit, monkeypatch):
+    monkeypatch.setattr(_vocabulary, "_MANY", 1)
+    bias = np.where(np.arange(SIZE) < 3000, -np.inf, 0).astype(np.float32)
+    model = models.from_pair(
+        lambda key: jax.random.normal(key, (8, SIZE)), lambda w, x: jax.nn.one_hot(x, 8) @ w + bias[None, None]
+    )
+    batch = {"x": BATCH["x"] % 8, "y": np.maximum(BATCH["y"], 3000)}
+    if is_explicit:
+        devices = jax.make_mesh((2,), ("data",), axis_types=(jax.sharding.AxisType.Explicit,))
+        batch = jax.device_put(batch, jax.NamedSharding(devices, jax.P("data")))
+    both = jax.jit(jax.value_and_grad(lambda w, batch: models.cross_entropy(model)(w, batch).mean()))
+    with jax.set_mesh(devices) if is_explicit else contextlib.nullcontext():
+        loss, gradient = both(model.init(KEY), batch)
+    assert loss == pytest.approx(np.log(SIZE - 3000) + 0.5, abs=0.6) and np.isfinite(gradient).all()
 
 
 @pytest.mark.parametrize("size", cases(50_257, further=[16_384]))

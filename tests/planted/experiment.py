@@ -160,8 +160,8 @@ FAULTS = [
     Fault(
         "cluster: MFU leaves out attention",
         "jfed/experiment/throughput.py",
-        "flops + attention",
-        "flops",
+        "return flops + 12 * sizes.layers",
+        "return flops + 0 * sizes.layers",
         "tests/models/test_shards.py -k flops_of_a_token",
     ),
     Fault(

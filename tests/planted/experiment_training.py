@@ -41,7 +41,7 @@ FAULTS = [
     Fault(
         "compare: a model that is not finite has a result",
         "jfed/experiment/training/_training.py",
-        "diverged(ends) or has_diverged(parts.algorithm, state)",
+        "diverged(ends) or has_diverged(_with_final_model(parts), state)",
         "diverged(ends)",
         "tests/experiment/test_tested_models.py",
     ),
@@ -76,7 +76,7 @@ FAULTS = [
     Fault(
         "cluster: SIGTERM saves an earlier row",
         "jfed/experiment/training/_saver.py",
-        "if stops:\n            self._unsaved = step, tree",
+        "if stops:\n            self._unsaved = shown",
         "if stops:",
         "tests/cluster/test_stopping.py -k round_that_runs",
     ),

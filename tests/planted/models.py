@@ -349,8 +349,8 @@ FAULTS = [
     Fault(
         "manual: saved weights stay private",
         "jfed/models/published/saving.py",
-        "shutil.copymode(folder / settings, folder / weights)",
-        "pass",
+        "partial.replace(folder / weights)",
+        "partial.replace(folder / weights).chmod(0o600)",
         "tests/models/test_model_files.py -k whoever_may_read",
     ),
     Fault(

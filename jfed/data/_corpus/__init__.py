@@ -38,13 +38,13 @@ def splits_of(source: str | os.PathLike) -> _splits.Splits:
     paths = _splits.paths_of(source)
     if len(paths) > 1 or not paths[0].is_dir() or holds_tokens(paths[0]) or _shards.is_saved(paths[0]):
         splits = _splits.Splits(paths)
-        named = {_splits.split_of(Path(path.name)) for path in paths}
-        if "train" in named and named & {"validation", "test"}:
-            what = f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus"
-            messages.warn(messages.DoubtfulData, what, "Give their folder, or a pattern for the files of one split")
     else:
         files = _documents.shards_of(paths[0])
         splits = _splits.by_names(paths[0], _splits.in_order(files) if holds_tokens(files[0]) else files)
+    named = {_splits.split_of(Path(path.name)) for path in splits.train}
+    if "train" in named and named & {"validation", "test"}:
+        what = f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus"
+        messages.warn(messages.DoubtfulData, what, "Give a pattern for the files of one split, as in 'train*.txt'")
     if splits.others:
         what = f"{source}: {len(splits.others)} files name no split and are left out, such as {splits.others[0].name}"
         messages.warn(messages.DoubtfulData, what, "Add 'train' to their names, or give a pattern")

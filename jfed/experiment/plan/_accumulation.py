@@ -2,9 +2,18 @@
 
 from jfed import _validate
 from jfed.experiment import _by_name
+from jfed.experiment._by_name import Values
 from jfed.experiment.plan._design import Design
 
 NAME = "gradient_accumulation_steps"
+
+
+def to_repeat(design: Design) -> Values:
+    """The shared values, with the batch as the user has given it."""
+    if design.as_written is None:
+        return design.shared
+    others = {name: x for name, x in design.shared.items() if name != "accumulate"}
+    return others | {name: design.as_written[name] for name in (NAME, "batch_size")}
 
 
 def in_own_terms(design: Design) -> Design:
@@ -24,4 +33,4 @@ def in_own_terms(design: Design) -> Design:
         )
     _validate.at_least_one("compare", NAME, steps, "it counts the batches of a step")
     _validate.at_least_one("compare", "batch_size", size, "it counts the examples of a microbatch here")
-    return design._replace(shared=shared | {"batch_size": size * steps, "accumulate": steps})
+    return design._replace(shared=shared | {"batch_size": size * steps, "accumulate": steps}, as_written=design.shared)

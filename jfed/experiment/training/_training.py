@@ -17,7 +17,7 @@ from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed._training import _declaration
 from jfed.clients.sharded import over_devices
-from jfed.core import Algorithm, Population, Tree
+from jfed.core import Algorithm, Tree
 from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion, secret
@@ -26,11 +26,10 @@ from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.recording import fairness, record
-from jfed.experiment.training import _floats, _participation, _seeds, _stopping
+from jfed.experiment.training import _floats, _keeping, _participation, _seeds, _stopping
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.experiment.training._padding import Padded, Room
-from jfed.models.published._sharding import on_first_host
 from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
 from jfed.report._tested import BY_CLIENT
@@ -199,9 +198,23 @@ def is_done(folder: Path, cell: Cell, goal: Goal) -> bool:
     summary = final_summary(folder, None)
     if summary is None or (goal.keep_models and not (folder / kept.FILE).exists()):
         return False
-    if final_summary(folder, cell.rounds) is not None:
+    if final_summary(folder, cell.rounds) is None:
+        return _stopping.ends(report.rows(folder), cell, goal.metric, goal.order or max)
+    return not _lacks_last_model(folder, cell, goal)
+
+
+def _lacks_last_model(folder: Path, cell: Cell, goal: Goal) -> bool:
+    """Whether another `result` asks a finished run for the model in its checkpoint; any other is only warned of."""
+    stored = _keeping.kept_round(folder) if cell.workload.keeps_weights and goal.keep_models is not False else None
+    if stored is None:
+        return False
+    rows = report.rows(folder)
+    chosen = _keeping.chosen_round(rows, _keeping.chosen_by(cell, goal.metric, goal.result), goal.order or max)
+    if stored != chosen and chosen == rows[-1]["round"] == checkpoint.latest(folder / "checkpoints"):
         return True
-    return _stopping.ends(report.rows(folder), cell, goal.metric, goal.order or max)
+    if stored != chosen:
+        _keeping.warn_of_round(folder, "model" if (folder / "model").exists() else kept.FILE, stored, chosen)
+    return False
 
 
 def _train_seed(
@@ -247,14 +260,14 @@ def _train_seed(
     )
     order, so_far = goal.order or max, list[dict[str, Any]]()
     keeps_weights = keeps or (cell.workload.keeps_weights and goal.keep_models is None)
-    is_validated = cell.patience is not None or (cell.workload.keeps_weights and goal.result == "validation")
-    chooses = is_validated or (cell.workload.keeps_weights and goal.result == "best")
-    chosen_by, keeps_best = f"validation_{goal.metric}" if is_validated else goal.metric, keeps_weights and chooses
+    chosen_by = _keeping.chosen_by(cell, goal.metric, goal.result)
+    keeps_best = keeps_weights and chosen_by is not None
+    keeper = _keeping.Keeper(run, cell, parts, population, keeps or goal.keep_models)
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
-            so_far = _with_row(so_far, row, run) if chooses else [row]
-            if keeps_best and row["round"] and not _stopping.since_best(so_far, chosen_by, order):
-                _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
+            so_far = _with_row(so_far, row, run) if chosen_by else [row]
+            if keeps_best and row["round"] and not _stopping.since_best(so_far, str(chosen_by), order):
+                keeper.keep(state, row["round"])
             if _stopping.ends(so_far, cell, goal.metric, order):
                 break
             yield
@@ -266,8 +279,10 @@ def _train_seed(
         summary |= fairness(run, accuracies, evaluated_on=whose) if np.isfinite(accuracies).any() else {}
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:
         summary = _participation.never_counted(run, cell) | summary
-    if not keeps_best or _stopping.since_best(so_far, chosen_by, order) == len(so_far):
-        _keep_models(run, cell, parts, state, population, keeps or goal.keep_models)
+    if keeps_best:
+        keeper.finish(state, row["round"], _keeping.chosen_round(so_far, chosen_by, order))
+    else:
+        keeper.keep(state, row["round"])
     if cell.workload.at_end is not None:
         summary |= cell.workload.at_end(run, parts.global_model(state, population)) or {}
     own = parts.summarise(state, test, population)  # which may use the state up
@@ -297,29 +312,6 @@ def _with_row(so_far: list[dict[str, Any]], row: dict[str, Any], run: report.Run
     if so_far:
         return [*so_far, row]
     return _processes.by_first("rows", lambda: [one for one in report.rows(run.folder) if one["round"] <= row["round"]])
-
-
-def _keep_models(
-    run: report.Run, cell: Cell, parts: Made, state: Tree, population: Population, keeps: bool | None
-) -> None:
-    """Writes the final models as `keep_models` asks; all processes of the run help to gather the global one."""
-
-    @functools.cache
-    def gathered() -> Tree:
-        final_model = extras_of(parts).final_model
-        params = parts.global_model(state, population) if final_model is None else final_model(state)
-        return on_first_host(params) if _processes.count() > 1 else params
-
-    has_global = parts.algorithm.personal is None or cell.declared.global_model
-    is_exported = keeps is not False and has_global and cell.workload.export(run.folder, gathered, is_asked=bool(keeps))
-    if keeps is None and cell.workload.keeps_weights and not is_exported:
-        keeps = True
-        messages.note(f"The trained model is in {run.folder / kept.FILE}, which experiment.load_model reads")
-    if keeps and not run.writer:
-        gathered()
-    elif keeps:
-        kept.write(run.folder, parts._replace(global_model=lambda *_: gathered()), cell.declared, state, population)
-        kept.write_blueprint(run.folder, cell.blueprint)
 
 
 def _donates(cell: Cell, state: Tree) -> bool:

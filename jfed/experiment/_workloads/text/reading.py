@@ -1,5 +1,6 @@
 """Reads the corpus of a language model: texts with a tokenizer, a file of tokens, or the embedded Shakespeare."""
 
+import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -89,7 +90,7 @@ def read(options: Values, models: Sequence[Any]) -> Data:
         corpus = _corpus.read(data.speeches(), **given)
     else:
         splits = _corpus.splits_of(source)
-        corpus = _corpus.read(list(splits.train), **given)
+        corpus = _corpus.read(list(splits.train), like=_alphabet(splits, given), **given)
         test = _corpus.validation_file(splits.train[0]) if test is None and len(splits.train) == 1 else test
     windows, tested = Windows.of(corpus.tokens, corpus.bounds, length), max(tokens // length, 1)
     clients = [client for client, size in zip(corpus.clients, windows.size, strict=False) if size]
@@ -99,7 +100,7 @@ def read(options: Values, models: Sequence[Any]) -> Data:
         corpora.append(_corpus.read(list(shards), like=corpus, **given | {"client": None}))
         return _with_a_window(shards[0], Windows.of(corpora[-1].tokens, corpora[-1].bounds, length))
 
-    of_test = _shards_to_test(test, splits)
+    of_test = _shards_to_test(test, source, splits)
     train, held = (windows, held_out(of_test)) if of_test else _split(source, windows, test, tested)
     is_apart = splits.validation and not {path.resolve() for path in splits.validation} & {*map(Path.resolve, of_test)}
     validation = held_out(splits.validation) if is_apart else None
@@ -129,12 +130,23 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     )
 
 
-def _shards_to_test(test: Any, splits: _splits.Splits) -> Sequence[Path]:
-    """Those that the option `test` names, or without it the test split, or else the validation split."""
-    if isinstance(test, str | os.PathLike):
-        own = _corpus.splits_of(test)
-        return own.test or own.validation or own.train
-    return () if test is not None else splits.test or splits.validation
+def _alphabet(splits: _splits.Splits, given: Values) -> _corpus.Corpus | None:
+    """The corpus of all splits of a folder, if its characters are the tokens."""
+    held_out, has_characters = [*splits.validation, *splits.test], given["tokenizer"] in (None, "characters")
+    if not held_out or not has_characters or _corpus.holds_tokens(held_out[0]):
+        return None
+    return _corpus.read([*splits.train, *held_out], **given | {"client": None})
+
+
+def _shards_to_test(test: Any, source: Any, splits: _splits.Splits) -> Sequence[Path]:
+    """All that the option `test` names; without it, or for the same folder, the test split or the validation split."""
+    of_source = splits.test or splits.validation
+    if not isinstance(test, str | os.PathLike):
+        return of_source if test is None else ()
+    if of_source and _files.located(test).resolve() == _files.located(source).resolve():
+        return of_source
+    own = _corpus.splits_of(test)
+    return _splits.paths_of(test) if own.validation or own.test else own.train
 
 
 def _name_of(source: Any, splits: _splits.Splits) -> str:
@@ -145,7 +157,8 @@ def _name_of(source: Any, splits: _splits.Splits) -> str:
 
 def _separator(join_rows: Any) -> str | None:
     """What stands between the rows that are joined; None if each is a document."""
-    join_rows = _by_name.meant("join_rows", join_rows, False)
+    with contextlib.suppress(ValueError):  # any other word is the text
+        join_rows = _by_name.meant("join_rows", join_rows, False)
     if join_rows is None or isinstance(join_rows, bool):
         return "" if join_rows else None
     return str(join_rows).replace("\\n", "\n")

@@ -215,6 +215,8 @@ def workload(request: Request, *, merges_lora: bool = True) -> _Language:
         )
     if has_devices or not text.is_in_memory:
         clients = _streamed(request, clients, text.train if text.has_clients else text.train.divided(clients.number))
+    elif text.validation is not None and "validation" not in request.options:
+        clients = dataclasses.replace(clients, validation=text.validation.population(text.tested).examples)
     fields = vars(plain) | {
         "clients": clients,
         "text": text,
