@@ -33,20 +33,20 @@ def differences(function, at, step=STEP):
     return np.array([(function(at + step * e) - function(at - step * e)) / (2 * step) for e in np.eye(len(at))])
 
 
-def check_reverse(function, at, tolerance=1e-6):
+def check_reverse(function, at, tolerance=1e-6, step=STEP):
     """`jit` of `grad` of `checkpoint` equals finite differences, not all of which are 0. Returns the gradient."""
     both = jax.jit(jax.value_and_grad(jax.checkpoint(function)))
-    expected = differences(lambda x: both(x)[0], at)
+    expected = differences(lambda x: both(x)[0], at, step)
     assert np.abs(expected).max() > 1e-4
     np.testing.assert_allclose(both(at)[1], expected, rtol=tolerance, atol=tolerance)
     return expected
 
 
-def check_forward(function, at, tolerance=1e-6):
+def check_forward(function, at, tolerance=1e-6, step=STEP):
     """`vmap` of `jvp`, over points and directions, equals finite differences of its own values."""
     both = jax.jit(jax.vmap(lambda x, direction: jax.jvp(function, (x,), (direction,))))
     directions = np.eye(len(at))
-    (above, _), (below, _) = (both(at + step * directions, directions) for step in (STEP, -STEP))
+    (above, _), (below, _) = (both(at + sign * step * directions, directions) for sign in (1, -1))
     _, found = both(at + 0 * directions, directions)
     assert np.abs(found).max() > 1e-4
-    np.testing.assert_allclose(found, (above - below) / (2 * STEP), rtol=tolerance, atol=tolerance)
+    np.testing.assert_allclose(found, (above - below) / (2 * step), rtol=tolerance, atol=tolerance)

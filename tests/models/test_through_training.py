@@ -62,6 +62,8 @@ MODELS = {
     "jfed's LSTM": lambda: (models.char_lstm(3, embedding=2, hidden=4), TOKENS),
     "jfed's ResNet, BatchNorm": lambda: (models.resnet(20, (8, 8, 3), 3, norm="batch"), IMAGES),
 }
+# Among 20 layers of ReLUs, one changes its sign within a step of 1e-6, and the trained model jumps there.
+BETWEEN_KINKS = {"jfed's ResNet, BatchNorm": {"step": 1e-9, "tolerance": 1e-5}}
 MAPS = {
     "on_cores": lambda: clients.on_cores(clients.lanes(1), 2),
     "lanes": lambda: clients.lanes(2),
@@ -87,13 +89,13 @@ def function_of(name, client_map, request, **options):
 @pytest.mark.parametrize("client_map", MAPS)
 @pytest.mark.parametrize("name", MODELS)
 def test_the_gradient_through_training_is_the_finite_difference(name, client_map, request):
-    check_reverse(function_of(name, client_map, request), np.zeros(3))
+    check_reverse(function_of(name, client_map, request), np.zeros(3), **BETWEEN_KINKS.get(name, {}))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_forward_mode_is_the_finite_difference(name, request):
-    check_forward(function_of(name, "on_cores", request), np.zeros(3))
+    check_forward(function_of(name, "on_cores", request), np.zeros(3), **BETWEEN_KINKS.get(name, {}))
 
 
 def plain_loop(first, changes):
