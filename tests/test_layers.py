@@ -71,7 +71,7 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {room: DOORS | {"experiment", "report", "_machine", "_stopwatch"} for room in DOORS}
+    | {room: DOORS | {"experiment", "report", "_distributed", "_machine", "_stopwatch"} for room in DOORS}
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 

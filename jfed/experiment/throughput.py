@@ -73,10 +73,10 @@ def throughput_of(model: Pretrained | Part, *, examples: int, length: int, mesh:
         _validate.at_least_one("throughput_of", name, value, "count those of one round")
     published("throughput_of", model)
     devices = jax.local_devices()[:1] if mesh is None else list(mesh.devices.flat)
-    return of_any_model(model, examples=examples, length=length, devices=devices)
+    return _of_any_model(model, examples=examples, length=length, devices=devices)
 
 
-def of_any_model(model: Any, *, examples: int, length: int, devices: Sequence[jax.Device]) -> Throughput:
+def _of_any_model(model: Any, *, examples: int, length: int, devices: Sequence[jax.Device]) -> Throughput:
     """`throughput_of` for any language model; that of another kind takes three times the products of its program."""
     is_published = isinstance(getattr(model, "model", model), Pretrained)
     flops = _of_published(model, length) if is_published else _of_program(model, length)

@@ -121,7 +121,10 @@ def test_an_evaluation_under_fsdp_sends_less_than_half_of_what_training_on_its_t
 @pytest.mark.parametrize("name", ["gpt2", *tiny_models.slow("llama", "phi3", "gemma3")])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_unread_weights_are_those_of_pretrained_wherever_they_are_read(name, dtype):
-    model, (_, params) = loading.unread(tiny_models.FOLDER / name, dtype=dtype), tiny_models.load(name, dtype=dtype)
+    model, (_, params) = (
+        loading._unread_model(tiny_models.FOLDER / name, dtype=dtype),
+        tiny_models.load(name, dtype=dtype),
+    )
     wrapped = models.rematerialised(models.mixed_precision(model))
     assert "params" not in vars(model) | vars(wrapped)
     everywhere = jax.NamedSharding(mesh.make(2), jax.P())
@@ -136,7 +139,7 @@ def test_the_checksum_of_a_program_covers_its_unread_weights(tmp_path):
     params["block_0"]["mlp_in"]["bias"] += 1e-3
     models.save_pretrained(tmp_path / "other", model, params)
     folders = tiny_models.FOLDER / "gpt2", tmp_path / "same", tmp_path / "other"
-    first, same, other = (digest(jax.make_jaxpr(loading.unread(folder).init)(KEY)) for folder in folders)
+    first, same, other = (digest(jax.make_jaxpr(loading._unread_model(folder).init)(KEY)) for folder in folders)
     assert first == same != other
 
 

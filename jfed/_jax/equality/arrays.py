@@ -28,6 +28,8 @@ def checksum(array: Any) -> str:
 
 def fetched(array: Any) -> np.ndarray:
     """An array of this process on the host, of which JAX keeps no copy there."""
+    if isinstance(array, jax.Array) and array.is_fully_replicated:  # other processes may hold copies too
+        array = array.addressable_data(0)
     if not isinstance(array, jax.Array) or [device.platform for device in array.devices()] == ["cpu"]:
         return np.asarray(array)
     return np.asarray(jax.device_put(array, may_alias=False))

@@ -300,7 +300,7 @@ def pretrained(
     return dataclasses.replace(model, classes=names, revision=revision, unused=unused), params
 
 
-def unread(
+def _unread_model(
     name: str | os.PathLike,
     *,
     dtype: Any = jnp.float32,

@@ -80,7 +80,7 @@ def tokenizer_of(model: Any) -> str | None:
 def loaded(name: str) -> models.Pretrained:
     """Loads a model that continues texts; its weights stay in their files until a run begins."""
     options = _options(name, _OPTIONS)
-    model = loading.unread(source_of(name), **options)
+    model = loading._unread_model(source_of(name), **options)
     if getattr(model, "before_logits", None) is None or not model.architecture.causal:
         raise ValueError(
             f"compare(model={name!r}): it does not predict the next token. Name one such as distilbert/distilgpt2."

@@ -33,7 +33,7 @@ from jfed.experiment._workloads.text.windows import Text, Windows
 from jfed.experiment._workloads.workload import Facts, Made, Outline, with_extras
 from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
-from jfed.experiment.throughput import Throughput, of_any_model
+from jfed.experiment.throughput import Throughput, _of_any_model
 from jfed.experiment.training._stepwise import Stepwise
 
 _LOGITS = 2**25  # that an evaluation computes at once
@@ -160,7 +160,7 @@ class _OnDevices(_Language, batches.Distributed):
     def _throughput(self, examples: int) -> Throughput:
         with _processes.seen(self.is_together):
             devices = _processes.devices()[: self.devices]
-        return of_any_model(self.model, examples=examples, length=self.text.train.length, devices=devices)
+        return _of_any_model(self.model, examples=examples, length=self.text.train.length, devices=devices)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Its batches are drawn without replacement."""
