@@ -87,6 +87,7 @@ def fedavg_beside(neighbours, name):
 def test_every_option_that_decides_a_run_has_a_value_here():
     without = {*options.OPTIONS} - VALUES.keys() - {*options.names("command", "reader"), *options.names(saved=False)}
     not_for_fedavg = {"server_rate", "server_momentum", "topology", "pick", "method", "train", "methods", "together"}
+    not_for_fedavg |= {"merge_lora", "gradient_accumulation_steps"}  # of strategies on a corpus
     not_for_fedavg |= {"embedding", "holder", "batches"}  # the last needs given clients, and is routed as shuffle is
     assert without - not_for_fedavg == {"seeds", "metric", "last", "keep_models", "data_name"}
 
