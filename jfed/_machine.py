@@ -210,6 +210,10 @@ def on_accelerator() -> bool:
     """Whether programs that are traced now run on a GPU or TPU, unless their arguments lie elsewhere."""
     import jax
 
+    from jfed import _hardware
+
+    if _hardware.absent.value is not None:
+        return True
     default = jax.config.jax_default_device
     return (getattr(default, "platform", default) or jax.default_backend()) != "cpu" and not is_beside_accelerators()
 
@@ -218,6 +222,10 @@ def host_runs_loops() -> bool:
     """Whether the host waits for the device in every turn of a loop of unknown length, as it does for a GPU."""
     import jax
 
+    from jfed import _hardware
+
+    if _hardware.absent.value is not None:
+        return _hardware.absent.value.is_gpu
     return on_accelerator() and jax.default_backend() != "tpu"
 
 
@@ -233,6 +241,10 @@ def can_call_host() -> bool:
 
 def device_memory() -> float:
     """Bytes that JAX may use on one accelerator, whether in use or not; those of a T4 if the device does not tell."""
+    from jfed import _hardware
+
+    if _hardware.absent.value is not None:
+        return _hardware.absent.value.memory
     stats = device().memory_stats() or {}
     return stats.get("bytes_limit") or 11.7e9
 

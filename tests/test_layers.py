@@ -20,6 +20,7 @@ GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "m
 GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_reverse", "_training", "_user_code"}
 GROUND |= {
     "_axis",
+    "_hardware",
     "_machine",
     "_marks",
     "_moved",
@@ -138,6 +139,7 @@ MARKS = set(
 CONTEXTS = {
     "_cpu/_cores/call.py": 1,
     "_cpu/_rewriting/call.py": 1,
+    "_hardware.py": 1,
     "_origins.py": 2,
     "_programs/_executables.py": 1,
     "_programs/_fixed.py": 1,

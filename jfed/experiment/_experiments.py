@@ -19,6 +19,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment.folder import _code, _config, _folder, _repeat, _results
 from jfed.experiment.folder._target import Target
 from jfed.experiment.options import names
+from jfed.experiment.training import _dry_run
 from jfed.experiment.training._registering import new_folder
 from jfed.report import _paper
 
@@ -61,7 +62,7 @@ def run(document: Values, given: Values, origin: Path | None, compare: Compare) 
         if not (folder / name / "cells.json").exists():
             with _named(name), _silently():
                 compare(every[name], target(name)._replace(only_plans=True))
-    is_writer = _processes.index() == 0 and not _is_on(document, "debug")
+    is_writer = _processes.index() == 0 and not _writes_nothing(document)
     if origin is not None:
         _warn_of_other_code(origin, chosen)
     code = _begin(folder, document) if is_writer else None
@@ -190,13 +191,19 @@ def _is_on(options: Values, name: str) -> bool:
     return _config.flag(name, value[0] if isinstance(value, list) and len(value) == 1 else value)
 
 
+def _writes_nothing(document: Values) -> bool:
+    value = document.get("dry_run")
+    is_dry = _dry_run.is_asked(value[0] if isinstance(value, list) and value else value)
+    return is_dry or _is_on(document, "debug")
+
+
 def _checked_folder(document: Values, resumes: bool) -> Path:
     if not document.get("out"):
         if resumes:
             raise ValueError("compare: there is nothing to resume. Give the folder as --out.")
-        return Path("runs") if _is_on(document, "debug") else new_folder()
+        return Path("runs") if _writes_nothing(document) else new_folder()
     folder = _files.stored(str(document["out"]))
-    if _paper.is_paper(folder) and not resumes and not _is_on(document, "debug"):
+    if _paper.is_paper(folder) and not resumes and not _writes_nothing(document):
         raise ValueError(f"compare({folder}): holds runs already; continue them with --resume or choose another --out.")
     others = [path.name for path in folder.iterdir() if not path.name.startswith(".")] if folder.is_dir() else []
     others = [name for name in others if name != f"{_paper.INDEX}.tmp"]

@@ -7,6 +7,7 @@ FSDP gathers once a step in a pipeline, and between processes on CPUs for a mode
 otherwise.
 """
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -21,11 +22,13 @@ from jfed import mesh as meshes
 from jfed._distributed import _processes
 from jfed._training._declaration import Declaration, marked
 from jfed.core import Algorithm, Tree
+from jfed.parallel.mesh import _choosing
 from jfed.parallel.server.arrivals import simulated
 
 __all__ = [
     "all_to_all",
     "asynchronous",
+    "auto",
     "data_parallel",
     "diloco",
     "eager_diloco",
@@ -49,6 +52,7 @@ _Optimizer: TypeAlias = optax.GradientTransformation
 _ZERO = "Rajbhandari et al. 2020, arXiv:1910.02054"
 _SMALL = 2**26  # bytes of a model
 _RING = collectives.ring_all_reduce
+_AS_COMPARED: dict[str, Any] = {"separate": True, "gradient_norm": True}
 
 
 @declare.strategy("One device")
@@ -67,7 +71,7 @@ def data_parallel(
 ) -> Algorithm:
     """Data parallelism by any all-reduce; by default the compiler's own."""
     options: dict[str, Any] = {"all_reduce": all_reduce or jax.lax.psum, "uplink": uplink, "accumulate": accumulate}
-    return parallel.data_parallel(loss, optimizer, workers=mesh, separate=True, **options)
+    return parallel.data_parallel(loss, optimizer, workers=mesh, **_AS_COMPARED, **options)
 
 
 @declare.strategy("All-to-all")
@@ -110,7 +114,7 @@ def zero1(
     loss: Callable, optimizer: _Optimizer, mesh: Mesh, clip: float | None = None, accumulate: int = 1
 ) -> Algorithm:
     """Data parallelism in which each device keeps a share of the optimizer's state."""
-    return parallel.zero1(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, separate=True)
+    return parallel.zero1(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, **_AS_COMPARED)
 
 
 @declare.strategy("ZeRO-2", paper=_ZERO)
@@ -118,7 +122,7 @@ def zero2(
     loss: Callable, optimizer: _Optimizer, mesh: Mesh, clip: float | None = None, accumulate: int = 1
 ) -> Algorithm:
     """Data parallelism in which each device keeps a share of the optimizer's state and of the gradients."""
-    return parallel.zero2(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, separate=True)
+    return parallel.zero2(loss, optimizer, workers=mesh, accumulate=accumulate, clip_norm=clip, **_AS_COMPARED)
 
 
 @declare.strategy("FSDP", paper=_ZERO)
@@ -202,7 +206,27 @@ def mesh(
         loss=loss,
         batch=batch,
         gather_once=gather_once,
+        gradient_norm=not isinstance(model, parallel.Layered),
     )
+
+
+@declare.strategy("Automatic mesh")
+def auto(
+    loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
+) -> Algorithm:
+    """The mesh with the shortest predicted step among those that fit, in at least `accumulate` microbatches."""
+    choice = chosen(loss, optimizer, model, workers, batch, accumulate)
+    if choice is None:
+        raise ValueError(f"compare(auto): the model is too large. {_choosing.fix(None)}.")
+    return mesh(loss, optimizer, model, workers, batch, **choice.options())
+
+
+def chosen(
+    loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
+) -> _choosing.Choice | None:
+    """The values of `mesh` that `auto` takes; None if no plan fits."""
+    make = functools.partial(mesh, loss, optimizer, model, workers, batch)
+    return _choosing.fastest(make, loss, optimizer, model, batch, devices=workers, microbatches=accumulate)
 
 
 def _is_bound_by_latency(model: Any) -> bool:

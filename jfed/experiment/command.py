@@ -220,7 +220,8 @@ def _compare_one(options: Values, target: Target, *, is_last: bool = True) -> tu
     if not options.get("methods"):
         raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
     look = _taken_look(options, target.folder, checks=is_last)
-    result = run_comparison(**_repeat.arguments(options) | {"out": target})
+    columns = tuple(map(str, look.columns or ())) if is_last else ()
+    result = run_comparison(**_repeat.arguments(options) | {"out": target._replace(columns=columns)})
     if target.repeats is not None and is_last and result is not None and result.run.writer:
         _repetition.compare_results(target.repeats, result)
     return result, look

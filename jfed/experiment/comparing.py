@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jfed import _machine, _stopwatch, _validate, declare, messages, report
+from jfed import _hardware, _machine, _stopwatch, _validate, declare, messages, report
 from jfed._distributed import _processes
 from jfed._programs import _executables
 from jfed._storage import _files
@@ -32,7 +32,7 @@ from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, 
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
 from jfed.experiment.plan import _accumulation, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
-from jfed.experiment.training import _debugging, _jobs, _registering, _running, _tasks
+from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report._numbers import known_order
@@ -177,7 +177,7 @@ def compare(
 
     Returns:
       The results of all methods in the folder. After a job, `result.finished` tells whether all runs are done.
-      With `debug` it is None.
+      With `debug` or `dry_run` it is None.
 
     >>> import tempfile
     >>> from jfed import data
@@ -212,7 +212,7 @@ def compare(
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         workloads = _planning.workloads_of(design, options, validates=validates)
         with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
-            with _choices.using(target.choices()):
+            with _choices.using(target.choices()), _hardware.absent(_dry_run.accelerator_of(options.get("dry_run"))):
                 return _compared(design, options, workloads, target, doubts)
 
 
@@ -238,6 +238,9 @@ def _compared(
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     if target.only_plans:
         return cast(report.Comparison, None)
+    if _dry_run.is_asked(options.get("dry_run")):
+        _dry_run.show(cells)
+        return cast(report.Comparison, None)
     if _is_on(options, "debug"):
         _debugging.debug(cells)
         return cast(report.Comparison, None)
@@ -250,6 +253,8 @@ def _compared(
         if folder is not None and _is_on(options, "retrain_changed"):
             changed = _registering.set_aside(folder, tasks, goal)
             tasks |= _tasks.tasks(folder, cells, {place: chosen[place] for place in changed}, goal, shared)
+    if folder is None or not (folder / "cells.json").exists():  # else the table may have methods of earlier calls
+        _checks.check_columns(target.columns, cells, [task.traced for task in tasks.values()])
     if target.repeats is not None:
         _repetition.check_cells(target.repeats, [task.description for task in tasks.values()])
     with messages.collected() as of_goal:

@@ -104,6 +104,8 @@ _ROWS = (
     Option("strict", "flag", "call", "makes warnings that put a result in doubt errors", yields=True, **_OF_THIS_CALL),
     Option("debug", "flag", "call", "runs two clients step by step, for print and pdb, and finds a NaN; writes nothing",
            yields=True, **_OF_THIS_CALL),
+    Option("dry_run", "any", "call", "only predicts the memory and time of strategies, here or on such as a100",
+           yields=True, single=True, topic="devices", **_OF_THIS_CALL),
     Option("accept_changes", "flag", "call", "resumes runs that have changed, and says so in the caption",
            yields=True, **_OF_THIS_CALL),
     Option("retrain_changed", "flag", "call", "trains the methods that have changed anew, and sets their runs aside",

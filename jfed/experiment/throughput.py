@@ -16,22 +16,12 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _validate, messages, tree
+from jfed import _hardware, _validate, messages, tree
 from jfed._distributed import _processes
 from jfed._programs._inventory import multiplications_within
 from jfed.models.parts import Part, published
 from jfed.models.published import _quantised
 from jfed.models.published.loading import Pretrained
-
-_PEAKS = {  # TFLOP/s of dense 16-bit products, as the makers state them, by JAX's `device_kind`
-    "Tesla T4": 65,
-    **dict.fromkeys(("NVIDIA A100-SXM4-40GB", "NVIDIA A100-SXM4-80GB", "NVIDIA A100-PCIE-40GB"), 312),
-    "NVIDIA A100 80GB PCIe": 312,
-    "NVIDIA H100 PCIe": 756,
-    "NVIDIA H100 80GB HBM3": 989,
-    "TPU v4": 275,
-    "TPU v5 lite": 197,
-}
 
 
 class Throughput(NamedTuple):
@@ -109,8 +99,8 @@ def _of_program(model: Any, length: int) -> float:
 
 @functools.cache
 def _peak(kind: str, is_cpu: bool) -> float:
-    if kind in _PEAKS:
-        return _PEAKS[kind] * 1e12
+    if kind in _hardware.BY_DEVICE_KIND:
+        return _hardware.BY_DEVICE_KIND[kind].peak
     side, dtype = (1024, jnp.float32) if is_cpu else (8192, jnp.bfloat16)
     x = jax.random.normal(jax.random.key(0), (side, side), dtype)
     found = 2 * side**3 / min(timeit.repeat(lambda: (x @ x).block_until_ready(), number=1, repeat=5))

@@ -1,7 +1,7 @@
 """The columns of a comparison's table by name, which its page shows too. Their numbers come from `Comparison`."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -69,6 +69,7 @@ _OF_TOKENS = {  # likewise, of a language model
 OF_PROBLEMS = {"suboptimality": "f(x) − f*", "squared_gradient_norm": "‖∇f(x)‖²", "squared_distance": "‖x − x*‖²"}
 """The labels of the metrics of a problem, whose axes are logarithmic."""
 _TO_TARGET = "_to_target"
+_LAST = "last(_[1-9][0-9]*)?"
 _NOT_COUNTED = {"attack_success": "no test example", "honest_left_out": "none seen", "malicious_left_out": "none seen"}
 _ON_TEST = "The best round of each seed is chosen on the test examples."
 
@@ -230,7 +231,7 @@ def named(result: "Comparison", name: str) -> Column:
         return _over_seeds(result, "chosen round", rounds, None)._replace(decimals=1)
     if not is_metric and name in ("best", "best_round"):
         return _best(result, name)
-    if not is_metric and re.fullmatch("last(_[1-9][0-9]*)?", name):
+    if not is_metric and re.fullmatch(_LAST, name):
         count = int(name.partition("_")[2] or 1)
         column = _final(result, result.metric, count)
         return column._replace(title=f"{'last' if count == 1 else f'mean of last {count},'} {column.title}")
@@ -238,6 +239,12 @@ def named(result: "Comparison", name: str) -> Column:
         known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
         raise ValueError(f"comparison: {result.cells[0].method} has no {name!r}; choose among {', '.join(known)}.")
     return of_metric(result, name)
+
+
+def follows_from(name: str, measured: Set[str]) -> bool:
+    """Whether `named` finds a column in a comparison without attacks and fleets that has measured these."""
+    is_of_metric = name in ("tuned", "chosen_round", "best", "best_round") or re.fullmatch(_LAST, name) is not None
+    return is_of_metric or name in measured or name.removesuffix(_TO_TARGET) in measured
 
 
 def of_metric(result: "Comparison", name: str) -> Column:

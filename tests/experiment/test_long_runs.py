@@ -36,8 +36,8 @@ def stopped_at(step, monkeypatch, **values):
     """Sends SIGTERM when the loss of a step is known; returns the steps that the run has saved."""
     add = _step_log.StepLog.add
 
-    def signalling(self, steps, loss):
-        add(self, steps, loss)
+    def signalling(self, steps, *measured):
+        add(self, steps, *measured)
         if steps == step:
             os.kill(os.getpid(), signal.SIGTERM)
 
@@ -112,9 +112,10 @@ def test_a_run_saves_by_the_clock_before_its_first_evaluation(monkeypatch):
 
 def test_the_log_has_each_step_and_a_row_the_mean_of_its_last_round_its_rate_and_its_mfu():
     curves = compared(warmup=4, lr_schedule="cosine:0.1")["it"]
-    steps, losses = np.loadtxt("run/it/steps.csv", delimiter=",", skiprows=1).T
+    steps, losses, norms = np.loadtxt("run/it/steps.csv", delimiter=",", skiprows=1).T
     assert steps.tolist() == list(range(1, 21))
     np.testing.assert_allclose(curves["train_loss"][0], [losses[5:10].mean(), losses[15:].mean()], rtol=1e-6)
+    np.testing.assert_allclose(curves["gradient_norm"][0], norms[[9, 19]], rtol=1e-6)
     schedule = optax.warmup_cosine_decay_schedule(0, 0.02, 4, 20, 0.002)
     np.testing.assert_allclose(curves["learning_rate"][0], [schedule(9), schedule(19)], rtol=1e-5)
     assert 0 < curves["mfu"][0, -1] < 1 and "mfu" in report.read_comparison("run").table(columns=["mfu"]).lower()

@@ -33,6 +33,7 @@ def test_each_row_has_its_use():
         "retrain_changed",
         "reuse",
         "debug",
+        "dry_run",
         "public_data",
         *("split", "time", "window", "horizon"),
     }

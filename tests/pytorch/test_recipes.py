@@ -76,16 +76,17 @@ def test_the_recipe_of_llm_c_has_the_curve_of_a_loop_in_pytorch():
     optimizer = torch.optim.AdamW(groups, 6e-4, betas=(0.9, 0.95))
     schedule = transformers.get_cosine_schedule_with_warmup(optimizer, 4, 20)
     x, y = (torch.tensor(TOKENS[first:][:1600].astype(int)).reshape(100, 16) for first in (0, 1))
-    order, losses = parallel.batches(8, key=jax.random.fold_in(jax.random.key(0), 6)), []
+    order, losses, norms = parallel.batches(8, key=jax.random.fold_in(jax.random.key(0), 6)), [], []
     for step in range(20):
         rows = np.array(order(data.population(np.arange(100), [100]), None, step))
         loss = functional.cross_entropy(module(x[rows]).logits.flatten(0, 1), y[rows].flatten())
         optimizer.zero_grad()
         loss.backward()
-        torch.nn.utils.clip_grad_norm_(module.parameters(), 1.0)
+        norms.append(torch.nn.utils.clip_grad_norm_(module.parameters(), 1.0).item())
         optimizer.step()
         schedule.step()
         losses.append(loss.item())
-    found = np.loadtxt("run/fsdp/steps.csv", delimiter=",", skiprows=1)[:, 1]
+    _, found, found_norms = np.loadtxt("run/fsdp/steps.csv", delimiter=",", skiprows=1).T
+    np.testing.assert_allclose(found_norms, norms, rtol=1e-4)
     print(np.abs(found - losses).max(), losses[0] - losses[-1])
     assert np.abs(found - losses).max() < 1e-5 < 0.05 < losses[0] - losses[-1]

@@ -38,6 +38,8 @@ class Extras:
       stream: `(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population.
       throughput: returns the work of a round as `record` takes it.
       check_memory: refuses a run that cannot fit.
+      forecast: returns the needs of a strategy, for a dry run.
+      choose: returns the fastest plan of `on_mesh` that fits in its place, or None.
       steps_at_once: those for which a round calls its strategy once.
       stepwise: runs these calls one by one, if its runs stream their batches.
       first_state: `key of the model -> state`, if it makes the model where the state needs it.
@@ -47,6 +49,8 @@ class Extras:
     stream: Callable[[int, bool], tuple[Sampler, Population | Source]] | None = None
     throughput: Callable[[], Any] | None = None
     check_memory: Callable[[], None] | None = None
+    forecast: Callable[[], Any] | None = None
+    choose: Callable[[], Any] | None = None
     steps_at_once: int = 1
     stepwise: Any = None
     first_state: Callable[[jax.Array], Tree] | None = None
@@ -298,6 +302,10 @@ class Workload:
             "definitions": " ".join(definitions),
             "metrics": json.dumps(scored.shown) if scored.shown else "",
         }
+
+    def columns(self) -> Set[str] | None:
+        """All that its runs may record beside their metrics; None if only training shows that."""
+        return None
 
     def stated(self) -> Set[str]:
         """The names of the values that its caption states, which are not listed as a method's hyperparameters."""

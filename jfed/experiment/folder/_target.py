@@ -19,6 +19,7 @@ class Target(NamedTuple):
     repeats: Path | None = None  # the comparison whose options it has been given
     is_experiment: bool = False  # of a file; its tables then show only the cells that the file has now
     only_plans: bool = False  # whether it returns None once its values and data are found to be valid
+    columns: tuple[str, ...] = ()  # those that its table will be asked for
 
     def choices(self) -> _choices.Choices:
         """Those with which the folder has begun, or else this machine's."""

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
@@ -29,6 +29,7 @@ from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
 from jfed.experiment.folder import _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training import _floats, _own_compressors, _padding, _sharing
+from jfed.report import _columns
 from jfed.report._orders import base_of
 from jfed.run import client_state
 from jfed.run.rounds import sampled_round
@@ -52,6 +53,7 @@ class Traced:
     protections: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their facts for the caption
     untraced: tuple = dataclasses.field(default=(), compare=False)  # what it has made that may run on the host
     voided: str = ""  # as in `Cell`
+    evaluated: tuple[str, ...] = dataclasses.field(default=(), compare=False)  # the names of its metrics
 
 
 class _Run(NamedTuple):
@@ -132,8 +134,20 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         protections=facts.facts(one, parts, state),
         untraced=untraced,
         voided=voided,
+        evaluated=tuple(means),
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
+
+
+def check_columns(asked: Sequence[str], cells: Sequence[Cell], traces: Iterable[Traced]) -> None:
+    """Refuses a column of the table that no run will have, if the workloads of all cells know their columns."""
+    of_workloads = [None if cell.summarise else cell.workload.columns() for cell in cells]
+    if any(own is None for own in of_workloads):
+        return
+    measured = {name for own in (*of_workloads, *(trace.evaluated for trace in traces)) for name in own or ()}
+    for name in asked:
+        if not _columns.follows_from(name, measured):
+            raise ValueError(f"compare(--columns {name}): no run will have it; {_by_name.hint(name, sorted(measured))}")
 
 
 def _shapes(state: Tree) -> str:

@@ -1,4 +1,4 @@
-"""The file `steps.csv` of a run, with the training loss after each call of its strategy."""
+"""The file `steps.csv` of a run, with the training loss and the gradient's norm of each call of its strategy."""
 
 import time
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from jfed import report
 from jfed._storage import _files
 
-_HEADER = "step,train_loss\n"
+_HEADER = "step,train_loss,gradient_norm\n"
 _PAUSE = 5.0  # seconds between two writes
 
 
@@ -27,9 +27,10 @@ class StepLog:
         if run.writer:
             _files.write(self._path, _HEADER + "".join(self._stored(steps)))
 
-    def add(self, steps: int, loss: float) -> None:
-        """Notes the loss of the call that has ended with this step."""
-        self._lines.append(f"{steps},{loss:.9g}\n")
+    def add(self, steps: int, loss: float, gradient_norm: float | None = None) -> None:
+        """Notes the call that has ended with this step."""
+        norm = "" if gradient_norm is None else f"{gradient_norm:.9g}"
+        self._lines.append(f"{steps},{loss:.9g},{norm}\n")
         self.loss = loss
 
     def write_if_due(self) -> None:

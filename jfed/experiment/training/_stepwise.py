@@ -25,6 +25,7 @@ from jfed.data.source import Source
 from jfed.experiment.training._step_log import StepLog
 from jfed.run.rounds import Moment, check_run, keys_of_round, pinned, unshared
 
+_LOGGED = ("loss", "gradient_norm")  # of the metrics of a call
 _TIMED = 101  # of the last calls, whose median is the time of one
 
 
@@ -88,7 +89,7 @@ class Stepwise:
           source: which reads them.
           state: at `place`.
           key: the run's key.
-          log: gets the loss of each call.
+          log: gets the loss and the gradient's norm of each call.
           rounds: of the whole run.
           start: the round of the last row.
           place: where the run goes on.
@@ -108,9 +109,9 @@ class Stepwise:
             given = state, batch, key, np.int32(number), total
             self._program = self._program or self._compiled(given, donate)
             began = time.perf_counter()
-            state, loss, total = self._program(*given)
+            state, measured, total = self._program(*given)
             del given, batch
-            clock.started(began, (number + 1) * self._steps, loss)
+            clock.started(began, (number + 1) * self._steps, measured)
             done, call = divmod(number + 1, self._calls)
             if call or (done % every and done < rounds):
                 shown = {} if log.loss is None else {"train_loss": log.loss}
@@ -131,9 +132,11 @@ class Stepwise:
             t, call = jnp.divmod(number, self._calls)
             own_key = jax.random.split(keys_of_round(key, t)[1], self._calls)[call]
             state, metrics = _cores.entered(self._step.round)(state, jax.tree.map(jnp.int32, batch), own_key)
-            loss = jnp.mean(metrics["loss"]).astype(total.dtype)
-            state, sums = pinned(shardings, state, {"loss": loss, "total": jnp.where(call == 0, 0, total) + loss})
-            return state, sums["loss"], sums["total"]
+            measured = {name: jnp.mean(metrics[name]).astype(total.dtype) for name in _LOGGED if name in metrics}
+            total = jnp.where(call == 0, 0, total) + measured["loss"]
+            state, measured = pinned(shardings, state, measured | {"total": total})
+            total = measured.pop("total")
+            return state, measured, total
 
         jitted = jax.jit(one_call, donate_argnums=(0,) if donate else ())
         program, self.executable = _executables.compiled(jitted, *given, donated=range(len(arrays) * donate))
@@ -162,14 +165,15 @@ class _Clock:
     def __init__(self, durations: collections.deque[float], log: StepLog, rate_at: Callable | None):
         durations.clear()
         self._durations, self._log, self._rate_at = durations, log, rate_at
-        self._running: tuple[float, int, jax.Array] | None = None  # when it began, the steps after it, and its loss
+        self._running: tuple[float, int, dict] | None = None  # when it began, the steps after it, and its metrics
+        self._norm: float | None = None  # of the last gradient
         self._ended = self._seconds = 0.0
         self._timed = self._steps = 0
         log.before_writing = self._wait
 
-    def started(self, began: float, steps: int, loss: jax.Array) -> None:
+    def started(self, began: float, steps: int, measured: dict[str, jax.Array]) -> None:
         self._wait()
-        self._running = began, steps, loss
+        self._running = began, steps, measured
         self._log.write_if_due()
 
     def rates(self, tokens: int) -> dict[str, float]:
@@ -177,17 +181,19 @@ class _Clock:
         self._wait()
         columns = {"tokens_per_second": tokens * self._timed / self._seconds}
         self._timed, self._seconds = 0, 0.0
+        columns |= {} if self._norm is None else {"gradient_norm": self._norm}
         return columns | ({} if self._rate_at is None else {"learning_rate": self._rate_at(self._steps - 1)})
 
     def _wait(self) -> None:
         if self._running is None:
             return
-        began, self._steps, loss = self._running
-        value, now = float(loss), time.perf_counter()
+        began, self._steps, measured = self._running
+        values = {name: float(x) for name, x in jax.device_get(measured).items()}
+        now, self._norm = time.perf_counter(), values.get("gradient_norm")
         self._durations.append(now - max(began, self._ended))
         self._running, self._ended = None, now
         self._timed, self._seconds = self._timed + 1, self._seconds + self._durations[-1]
-        self._log.add(self._steps, value)
+        self._log.add(self._steps, values["loss"], self._norm)
 
 
 def _ahead(make: Callable[[int], Tree], numbers: range) -> Iterator[Tree]:

@@ -37,6 +37,7 @@ class Request(NamedTuple):
     memory: float | None
     gather_once: bool = False
     chooses_schedule: bool = False  # whether `schedule` is only the default
+    gradient_norm: bool = False  # whether a round reports it
 
     def size(self, axis: str) -> int:
         """The number of devices along an axis."""

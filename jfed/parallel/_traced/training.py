@@ -1,6 +1,7 @@
 """`on_mesh` for any model: its state, and its round as one program under `shard_map`."""
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -18,9 +19,10 @@ from jfed.parallel._traced import traffic, waste
 from jfed.parallel._traced.frozen import FrozenShards
 from jfed.parallel._traced.gathered import GatheredOnce
 from jfed.parallel._traced.optimizer import Step
-from jfed.parallel._traced.state import Layout, Shards
+from jfed.parallel._traced.state import Held, Layout, Place, Shards, Storage, by_device
 from jfed.parallel._traced.step import BatchGradient
 from jfed.parallel.mesh import _placement
+from jfed.parallel.replicated.data import squared_length
 from jfed.parallel.schedules import one_f_one_b_lockstep
 
 _ROUNDING = 1.01  # for the optimizer's counters
@@ -98,15 +100,18 @@ def algorithm(request: planning.Request) -> Algorithm:
             params, inner, frozen = (layout.on_device(shards) for layout, shards in zip(layouts, trees, strict=True))
             loss, gradient = gradient_fn(params, frozen, microbatches, key)
             both = step(gradient, gradient_fn.storage, loss.astype(float), params, inner)
-            return tuple(layout.off_device(held) for layout, held in zip(layouts[:2], both, strict=True)), loss
+            metrics = {"loss": loss}
+            if request.gradient_norm:
+                metrics["gradient_norm"] = _norm(plan, gradient_fn.storage, gradient)
+            return tuple(layout.off_device(held) for layout, held in zip(layouts[:2], both, strict=True)), metrics
 
         microbatches = [jnp.reshape(x, (request.microbatches, -1, *x.shape[1:])) for x in jax.tree.leaves(batch)]
         in_specs = (of_params, of_optimizer, of_frozen), PartitionSpec(None, plan.batch_axes or None), PartitionSpec()
         program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(specs[:2], PartitionSpec()))(on_each_device)
         trees = state.params, state.optimizer, state.frozen.shards
-        (params, inner), loss = program(trees, microbatches, _typed(_keys.portable(key)))
+        (params, inner), metrics = program(trees, microbatches, _typed(_keys.portable(key)))
         changed = _placement.placed((params, inner, state.step + 1), specs[:3], mesh)
-        return State._make([*changed, state.frozen]), {"loss": loss}
+        return State._make([*changed, state.frozen]), metrics
 
     @functools.partial(jax.jit, out_shardings=jax.tree.map(lambda x: x.sharding, plan.layout.spread()))
     def params_fn(state: State) -> Tree:
@@ -138,6 +143,23 @@ def _gradients(request: planning.Request, plan: planning.Plan) -> Callable[[Tree
         return of_types(tuple(leaves), structure)
 
     return gradient_for
+
+
+def _norm(plan: planning.Plan, storage: Storage, gradient: Held) -> jax.Array:
+    """Within `shard_map`, that of the whole gradient; an array that several devices hold counts once."""
+    mesh, places = plan.layout.mesh, plan.layout.places
+    trained = [i for i, is_running in enumerate(plan.are_running()) if not is_running]
+
+    def copies(place: Place) -> int:
+        is_split = {"tensor": place.tensor, "data": place.data, "pipe": place.device is not None}
+        return math.prod(size for axis, size in mesh.shape.items() if not is_split[axis])
+
+    def squares(device: int | None) -> jax.Array:
+        own = [i for i in trained if places[i].device == device]
+        return sum((squared_length(storage.read(gradient, i)) / copies(places[i]) for i in own), jnp.zeros((), float))
+
+    total = squares(None) + (by_device(mesh.shape["pipe"], squares) if gradient.buffers else 0)
+    return jnp.sqrt(jax.lax.psum(total, mesh.axis_names))
 
 
 def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradient) -> None:

@@ -68,6 +68,7 @@ def on_mesh(
     splits: Mapping[str, int | None] | None = None,
     memory: float | None = None,
     gather_once: bool = False,
+    gradient_norm: bool = False,
 ) -> Algorithm:
     """Trains a model over a mesh: data-, pipeline- and tensor-parallel, alone or together, and fully sharded.
 
@@ -147,6 +148,7 @@ def on_mesh(
         three quarters of an accelerator's memory, and no limit on a CPU.
       gather_once: with `fully_sharded`, gather a device's weights once a step and not for each microbatch. It then
         sends what data parallelism does, and holds its stage's whole weights and gradients during a step.
+      gradient_norm: adds the metric `"gradient_norm"`, the Euclidean norm of what the optimizer is given.
 
     Returns:
       An `Algorithm` whose round is one optimizer step, and whose state has the fields of a `MeshState`.
@@ -166,6 +168,7 @@ def on_mesh(
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     all_reduce = _workers.all_reduce_of(where, all_reduce)
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked, gather_once=gather_once)
+    _validate.flags(where, gradient_norm=gradient_norm)
     _validate.has_value(where, "memory", memory, "Give a number of bytes, by which the stages are cut")
     if _validate.is_concrete(fill) and (np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu"):
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
@@ -197,9 +200,12 @@ def on_mesh(
             memory=memory,
             gather_once=gather_once,
             chooses_schedule=schedule is None,
+            gradient_norm=gradient_norm,
         )
         return training.algorithm(request)
     of_plan = {"cuts": cuts, "splits": splits, "memory": memory, "gather_once": gather_once or None}
+    if gradient_norm:
+        raise ValueError(f"{where}(gradient_norm=True): a parallel.Layered does not report it. Leave it out.")
     for name, value in {"loss": loss, "batch": batch, **of_plan}.items():
         if value is not None:
             raise ValueError(f"{where}({name}=...): a parallel.Layered has its own loss and plan. Leave it out.")

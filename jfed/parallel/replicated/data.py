@@ -50,6 +50,7 @@ def data_parallel(
     uplink: optax.GradientTransformation | None = None,
     accumulate: int = 1,
     separate: bool = False,
+    gradient_norm: bool = False,
 ) -> Algorithm:
     """Data-parallel training whose gradients are averaged by any all-reduce.
 
@@ -90,6 +91,7 @@ def data_parallel(
       separate: treat each microbatch as a batch of its own, whose examples may influence each other, as in batch
         normalisation per worker. The result then depends on n and m; running statistics are the workers' mean.
         Without it, such a loss is treated alike, with a warning.
+      gradient_norm: adds the metric `"gradient_norm"`, the Euclidean norm of what the optimizer is given.
 
     Returns:
       An `Algorithm` whose round is one optimizer step, and whose state is a `DataParallelState`.
@@ -107,6 +109,7 @@ def data_parallel(
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     mean = _workers.mean(where, team, all_reduce, uplink)
     one = _losses.total_and_gradient(where, loss)
+    _validate.flags(where, gradient_norm=gradient_norm)
 
     def init_fn(params: Tree) -> DataParallelState:
         params = _workers.placed(team, params)
@@ -129,11 +132,18 @@ def data_parallel(
         buckets = _buckets.planned(all_reduce, gradient, team.axis_name, program) if accumulate == 1 else None
         gradient, value, link = mean.update(gradient, value, link, params, key=wire_key, round=count, buckets=buckets)
         updates, inner = optimizer.update(gradient, inner, params, value=value)
-        return DataParallelState(_optimizer.stepped(params, updates), inner, link, count + 1), {"loss": value}
+        metrics = {"loss": value} | ({"gradient_norm": jnp.sqrt(squared_length(gradient))} if gradient_norm else {})
+        return DataParallelState(_optimizer.stepped(params, updates), inner, link, count + 1), metrics
 
     spread = _workers.stepping(team, step, DataParallelState, "uplink")
     round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)
     return Algorithm(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.optimizer))
+
+
+def squared_length(gradient: Tree) -> jax.Array:
+    """The sum of the squares of a gradient, without running statistics. It is a report, and has no derivative."""
+    arrays = jax.tree.leaves(tree.wide(tree.without_running(lax.stop_gradient(gradient))))
+    return sum((jnp.sum(jnp.square(jnp.abs(x))) for x in arrays), jnp.zeros((), jnp.float32))
 
 
 def accumulated(loss_and_gradient: Callable, like: Tree) -> Callable:

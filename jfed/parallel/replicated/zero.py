@@ -33,7 +33,7 @@ from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts
 from jfed.parallel.replicated import _losses, _workers
-from jfed.parallel.replicated.data import accumulated
+from jfed.parallel.replicated.data import accumulated, squared_length
 from jfed.tree import wide, with_running, without_running
 
 
@@ -75,6 +75,7 @@ def zero1(
     accumulate: int = 1,
     clip_norm: float | None = None,
     separate: bool = False,
+    gradient_norm: bool = False,
 ) -> Algorithm:
     """Data-parallel training with the optimizer's state sharded over workers (ZeRO, stage 1).
 
@@ -97,6 +98,7 @@ def zero1(
         state in every step.
       separate: whether to treat each microbatch as a batch of its own, whose examples may influence each other, as in
         batch normalisation per worker. The result then depends on n and m.
+      gradient_norm: adds the metric `"gradient_norm"`, the Euclidean norm before clipping. A worker sends one number.
 
     Returns:
       An `Algorithm` whose round is one optimizer step on a batch with leaves [B, ...].
@@ -106,7 +108,9 @@ def zero1(
     >>> print(state.params.round(3), state.optimizer[0].mu.shape)
     [0.5 0.5 0.5] (2, 2)
     """
-    return _zero("zero1", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate)
+    return _zero(
+        "zero1", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate, gradient_norm
+    )
 
 
 @_explicit.takes_mesh
@@ -120,6 +124,7 @@ def zero2(
     accumulate: int = 1,
     clip_norm: float | None = None,
     separate: bool = False,
+    gradient_norm: bool = False,
 ) -> Algorithm:
     """`zero1` with the gradients of microbatches sharded, too (ZeRO, stage 2).
 
@@ -138,6 +143,7 @@ def zero2(
         state in every step.
       separate: whether to treat each microbatch as a batch of its own, whose examples may influence each other, as in
         batch normalisation per worker. The result then depends on n and m.
+      gradient_norm: adds the metric `"gradient_norm"`, the Euclidean norm before clipping. A worker sends one number.
 
     Returns:
       An `Algorithm` whose round is one optimizer step on a batch with leaves [B, ...].
@@ -147,7 +153,9 @@ def zero2(
     >>> print(state.params, metrics["loss"])
     [0.5 0.5 0.5] 1.5
     """
-    return _zero("zero2", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate)
+    return _zero(
+        "zero2", loss, optimizer, workers, reduce_scatter, all_gather, accumulate, clip_norm, separate, gradient_norm
+    )
 
 
 def _zero(
@@ -160,6 +168,7 @@ def _zero(
     accumulate: int,
     clip_norm: Any,
     separate: bool,
+    gradient_norm: bool,
 ) -> Algorithm:
     team = _workers.of(where, workers)
     optimizer = _optimizer.transform_of(where, "optimizer", optimizer)
@@ -170,6 +179,7 @@ def _zero(
             )
     if clip_norm is not None:
         _validate.positive(where, "clip_norm", clip_norm, "1 is usual; None clips nothing")
+    _validate.flags(where, gradient_norm=gradient_norm)
     reduce_scatter = _reduce_scatter if reduce_scatter is None else reduce_scatter
     all_gather = _all_gather if all_gather is None else all_gather
     one = _losses.total_and_gradient(where, loss)
@@ -202,13 +212,16 @@ def _zero(
             value, gradient = accumulated(one, params)(params, parts, key)
             gradient = scattered(gradient)
         value, gradient = _losses.over_count(lax.pmean(value, team.axis_name), gradient, mine)
+        metrics = {"loss": value}
+        if gradient_norm:
+            metrics["gradient_norm"] = jnp.sqrt(lax.psum(squared_length(gradient), team.axis_name))
         gradient = gradient if clip_norm is None else clipped(gradient)
         updates, state = statistics.beside(_of_shares(optimizer, params, team)).update(
             gradient, state, mine, value=value
         )
         whole = all_gather(_optimizer.stepped(mine, updates), team.axis_name)
         params = jax.tree.map(lambda p, w: uncut(w.reshape(team.count, -1), p.size).reshape(p.shape), params, whole)
-        return ZeroState(params, state, count + 1), {"loss": value}
+        return ZeroState(params, state, count + 1), metrics
 
     spread = _workers.stepping(team, step, ZeroState, "optimizer")
     round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)

@@ -29,6 +29,8 @@ from jfed.experiment.options import OPTIMIZER, names
 from jfed.experiment.plan import _recipe
 from jfed.experiment.training._stepwise import Stepwise
 from jfed.models.pytorch import origin_of
+from jfed.parallel.mesh._choosing import Choice
+from jfed.parallel.mesh._forecast import Forecast
 from jfed.run.evaluation import as_now
 
 OPTIONS = ("devices", "together")
@@ -128,14 +130,21 @@ class Distributed(examples.Examples):
             own = parts.summarise(state, test, population)
             return measured(state, first_batch) | own
 
+        def forecast_fn() -> Forecast:
+            return Forecast(step, self.model, self._shapes_of_batch(values["batch_size"] * at_once))
+
+        def choose_fn() -> Choice | None:
+            batch = self._shapes_of_batch(values["batch_size"])
+            return _strategies.chosen(values["loss"], _optimizer_of(values["work"]), self.model, self.devices, batch)
+
         def check_fn() -> None:
-            batch = self._shapes_of_batch(values["batch_size"] * at_once)
-            memory.check_strategy(_by_name.name_of(values["method"]), step, self.model, batch)
+            memory.check_strategy(_by_name.name_of(values["method"]), forecast_fn(), choose_fn)
 
         stepwise = self._stepwise(step, values, at_once)
         measured = costs.Meter(step, self.devices, at_once, stepwise)
         in_rounds = parts._replace(algorithm=_in_rounds(step, at_once), sampler=sampler, summarise=summarise_fn)
         extras: Values = {"check_memory": check_fn, "steps_at_once": at_once, "stepwise": stepwise}
+        extras |= {"forecast": forecast_fn, "choose": choose_fn}
         if origin_of(self.model) is None:  # PyTorch draws on the host, once for all strategies
             extras["first_state"] = functools.partial(placing.first_state, step, self.model)
         if not _by_name.declaration(values["method"]).before_test:

@@ -8,7 +8,7 @@ Notation: T tokens in a window, B windows in a batch, H steps in a round.
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.clients import BATCHES, Clients, examples_of, key_of, length
-from jfed.experiment._workloads.distributed import batches, memory
+from jfed.experiment._workloads.distributed import batches, costs, memory
 from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text import export
@@ -40,6 +40,9 @@ _LOGITS = 2**25  # that an evaluation computes at once
 _TOKENS = 2**12  # likewise
 _TRACED = 2  # windows of each client, with which the programs of a streamed run are checked
 _RATE_AT = "learning rate at"  # a value that no function can name
+_OF_A_ROW = ("round", "seconds", "train_loss", "gradient_norm", "learning_rate", "tokens_per_second", "mfu")
+_TOTALS = ("trained_tokens", "bytes_up", "bytes_down", "bytes_sent")
+_OF_A_STEP = ("steps_a_round", "step_bytes", "step_seconds", "device_bytes", "pipeline_bubble")
 _IN_MEMORY_ONLY = "needs all examples in memory, and this corpus is streamed. Leave it out."
 
 
@@ -156,6 +159,11 @@ class _OnDevices(_Language, batches.Distributed):
         tokens = at_once * values["batch_size"] * self.text.train.length
         rate_at = values.get(_RATE_AT)
         return Stepwise(step, calls=values["local_steps"] // at_once, steps=at_once, tokens=tokens, rate_at=rate_at)
+
+    def columns(self) -> Set[str]:
+        """Those of the rows, and the costs of a step."""
+        of_links = {f"{name}_{link}" for name in ("step_seconds", "seconds_on") for link in costs.LINKS}
+        return {*_OF_A_ROW, *_TOTALS, *_OF_A_STEP, *of_links}
 
     def _throughput(self, examples: int) -> Throughput:
         with _processes.seen(self.is_together):

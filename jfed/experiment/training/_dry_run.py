@@ -1,0 +1,73 @@
+"""The option `dry_run` of a comparison, which predicts what its strategies need. It loads and writes nothing."""
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+
+from jfed import _hardware, _machine, _terminal
+from jfed._hardware import Accelerator
+from jfed.core import Tree
+from jfed.experiment._workloads.workload import Made, extras_of
+from jfed.experiment.cell import Cell
+from jfed.parallel.mesh import _choosing
+from jfed.parallel.mesh._forecast import accelerator_for
+
+_DOUBTS = {"no": "does not fit", "perhaps": "leaves little room for an error of the prediction"}
+
+
+def is_asked(value: Any) -> bool:
+    """Whether a value of the option asks for a dry run."""
+    return str(value).lower() not in ("none", "false", "no", "off", "0")
+
+
+def accelerator_of(value: Any) -> Accelerator | None:
+    """The one that a value of the option names; None stands for this machine's."""
+    name = str(value).lower().replace("-", "_")
+    if not is_asked(value) or name in ("true", "yes", "on", "1"):
+        return None
+    if name not in _hardware.KNOWN:
+        raise ValueError(
+            f"compare(dry_run={value!r}): jfed does not know this accelerator. Give one of "
+            f"{', '.join(_hardware.KNOWN)}, or true for this machine."
+        )
+    return _hardware.KNOWN[name]
+
+
+def show(cells: Sequence[Cell]) -> None:
+    """Prints a row for each cell, with the first value of each list to try, and then fixes."""
+    with _machine.garbage_kept():
+        parts = [cell.first().made() for cell in cells]
+        rows: list = list(map(_row, cells, parts))
+    title = f"Predicted for {accelerator_for(1).name}: the memory of the fullest device, and a step"
+    print(_terminal.table(title, rows), flush=True)
+    for row, made in zip(rows, parts, strict=True):
+        if row["fits"] != "yes" and (choose := extras_of(made).choose):
+            print(f"\n{row['method']} {_DOUBTS[row['fits']]}. {_choosing.fix(choose())}.", flush=True)
+
+
+def _row(cell: Cell, parts: Made) -> dict[str, Any]:
+    extras = extras_of(parts)
+    if extras.forecast is None:
+        raise ValueError(
+            f"compare(dry_run=...): it counts strategies, and {cell.label} is none. Name one such as fsdp, or leave "
+            "dry_run out."
+        )
+    population, test = cell.clients.of_seed(0)
+    forecast = extras.forecast()
+    accelerator = accelerator_for(forecast.devices)
+    phases = forecast.phases(functools.partial(_evaluated, parts.evaluation.means, test, population))
+    time, steps = forecast.time(accelerator), extras.steps_at_once
+    verdict = "yes"
+    if any(need.at_most > accelerator.memory for need in phases.values()):
+        verdict = "no" if any(need.total > accelerator.memory for need in phases.values()) else "perhaps"
+    row: dict[str, Any] = {"method": cell.title, "devices": forecast.devices}
+    row |= {name: _terminal.human_bytes(need.total) for name, need in phases.items()}
+    row |= {"available": _terminal.human_bytes(accelerator.memory), "fits": verdict}
+    sent = None if time.sent is None else _terminal.human_bytes(time.sent / steps)
+    return row | {"sent": sent, "seconds": time.total / steps}
+
+
+def _evaluated(means: Any, test: Tree, population: Tree, state: Tree) -> dict[str, jax.Array]:
+    return means(state, test, population)

@@ -1,0 +1,160 @@
+"""A dry run predicts what strategies need from shapes alone, and the same count chooses and refuses plans."""
+
+import functools
+import itertools
+import json
+import re
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+import pytest
+from helpers import tiny_models
+from helpers.cases import cases
+
+from jfed import _hardware, _machine, models, run, tree
+from jfed.experiment import _strategies, command
+from jfed.experiment._workloads.distributed import costs
+from jfed.experiment._workloads.text.workload import _OnDevices
+from jfed.parallel.mesh import _choosing
+from jfed.parallel.mesh._forecast import Forecast
+
+LLAMA = {"model_type": "llama", "hidden_size": 64, "intermediate_size": 256, "vocab_size": 128}
+LLAMA |= {"num_attention_heads": 4, "num_hidden_layers": 2}
+OPTIONS = {"length": 16, "batch_size": 8, "devices": 4, "rounds": 1, "local_steps": 1, "seeds": 1, "out": "run"}
+BATCH = dict.fromkeys("xy", jax.ShapeDtypeStruct((4, 32), np.int32))
+A100 = _hardware.KNOWN["a100"]
+UNITS = {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("tokens.npy", np.arange(2000) % 20)
+    Path("config.json").write_text(json.dumps(LLAMA))
+
+
+def sizes_in(text, method):
+    (line,) = [line for line in text.splitlines() if re.match(rf" +{re.escape(method)} +\d", line)]
+    return [float(number) * UNITS[unit] for number, unit in re.findall(r"([\d.]+) ([kMGT]?B)", line)]
+
+
+def test_it_counts_a_model_that_this_machine_could_not_hold_and_writes_nothing(capsys):
+    config = LLAMA | {"hidden_size": 2**15, "intermediate_size": 2**15, "num_hidden_layers": 4}
+    Path("config.json").write_text(json.dumps(config))
+    assert run.compare(["ring", "fsdp"], "config.json", "tokens.npy", dry_run="H100", **OPTIONS) is None
+    text, weights = capsys.readouterr().out, 4 * 4 * 7 * 2**30
+    loading, training, *_, available, sent = sizes_in(text, "fsdp")
+    assert loading == pytest.approx(3 * weights / 4, rel=0.01) and training > 4 * weights / 4
+    assert available == pytest.approx(63.75e9, rel=0.01) and sent > 2 * weights * 3 / 4
+    assert sizes_in(text, "ring")[-1] == pytest.approx(2 * weights * 3 / 4, rel=0.01)
+    assert "ring does not fit. No mesh of these devices fits" in text and not Path("run").exists()
+
+
+def test_it_reads_no_weight_of_a_pretrained_model(tmp_path, monkeypatch, capsys):
+    folder = tiny_models.copied(tmp_path, "llama")
+    monkeypatch.setattr("jfed._unread.Unread.__array__", None)
+    command.compare(f"--data tokens.npy --model {folder} --length 8 --devices 2 --methods fsdp --dry-run".split())
+    assert re.search(r"Predicted for CPU.*fsdp +2 .* yes ", capsys.readouterr().out, re.DOTALL)
+
+
+@pytest.mark.parametrize("name", cases("zero2", further=[name for name in _strategies.__all__ if name != "zero2"]))
+def test_every_strategy_has_a_row(name, capsys):
+    run.compare(
+        [name],
+        "config.json",
+        "tokens.npy",
+        dry_run="v5e",
+        **OPTIONS | {"local_steps": 4, "batch_size": 16, "devices": 2},
+    )
+    loading, training, *_ = sizes_in(capsys.readouterr().out, name)
+    weights = tree.nbytes(jax.eval_shape(models.from_config(LLAMA).init, jax.random.key(0)))
+    assert min(loading, training) > 0.99 * 3 * weights / 2
+
+
+@pytest.mark.parametrize(
+    ("method", "value", "words"), [("fsdp", "a1000", "Give one of t4, a100_40gb"), ("fedavg", True, "fedavg is none")]
+)
+def test_what_it_cannot_count_is_refused(method, value, words):
+    options = {name: x for name, x in OPTIONS.items() if name != "devices" or method == "fsdp"}
+    with pytest.raises(ValueError, match=words):
+        run.compare([method], "config.json", "tokens.npy", dry_run=value, **options)
+
+
+def test_programs_are_traced_for_the_named_accelerator_only_during_a_dry_run():
+    traced = jax.jit(lambda: _machine.on_accelerator() + 2 * _machine.host_runs_loops())
+    with _hardware.absent(A100):
+        assert traced() == 3 and _machine.device_memory() == A100.memory
+    with _hardware.absent(_hardware.KNOWN["v5e"]):
+        assert traced() == 1
+    assert traced() == 0
+
+
+@functools.cache
+def job():
+    model = models.from_config(LLAMA)
+    return models.cross_entropy(model), optax.adam(0.1), model, 4, BATCH
+
+
+@functools.cache
+def forecast_of(choice):
+    with _hardware.absent(A100):
+        return Forecast(_strategies.mesh(*job(), **choice.options()), job()[2], BATCH)
+
+
+def test_the_predicted_time_is_that_of_the_products_and_of_the_messages():
+    time = forecast_of(_choosing.Choice(4, 1, 1, False, 1)).time(A100)
+    weights = 2 * (4 * 64 * 64 + 3 * 64 * 256) + 64 * 128
+    flops = 32 * (6 * weights + 12 * 2 * 64 * 32)
+    assert flops <= time.computing * A100.peak_in_float32 / 2 <= 4 / 3 * flops  # at most one more forward pass
+    assert time.sending["data"] * A100.link == pytest.approx(1.5 * 4 * (weights + 64 * 128 + 5 * 64), rel=0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::jfed.messages.SlowOrLarge")
+@pytest.mark.parametrize("link", [1e8, 1e10])
+def test_the_choice_is_as_fast_as_the_best_of_all_plans_that_fit(link):
+    every = [
+        _choosing.Choice(4 // pipe // tensor, pipe, tensor, fsdp, microbatches)
+        for pipe, tensor, fsdp, microbatches in itertools.product((1, 2), (1, 2, 4), (False, True), (1, 2, 4))
+        if pipe * tensor <= 4 // (1 + fsdp) and pipe * tensor % microbatches == 0
+    ]
+    needs = {choice: forecast_of(choice).step.at_most for choice in every}
+    for memory in np.quantile(list(needs.values()), [0.1, 0.4, 0.7, 1]):
+        small = A100._replace(memory=memory, link=link, peak_in_float32=1e10)
+        with _hardware.absent(small):
+            chosen = _strategies.chosen(*job())
+        best = min(forecast_of(choice).time(small).total for choice in every if needs[choice] <= memory)
+        assert forecast_of(chosen).step.at_most <= memory and forecast_of(chosen).time(small).total <= 1.1 * best
+
+
+@pytest.mark.slow
+def test_a_strategy_that_cannot_fit_is_refused_with_a_mesh_that_then_trains(monkeypatch):
+    weights = tree.nbytes(jax.eval_shape(job()[2].init, jax.random.key(0)))
+    monkeypatch.setattr(_machine, "host_memory", lambda: 4 * 2.9 * weights)
+    options = OPTIONS | {"length": 4, "batch_size": 4}
+    with monkeypatch.context() as patched, pytest.raises(ValueError, match="a step of ring needs") as refusal:
+        patched.setattr(costs, "compiled", None)
+        run.compare(["ring"], "config.json", "tokens.npy", **options)
+    (fix,) = re.findall(r"Take (mesh:\S+), which fits", str(refusal.value))
+    result = run.compare({"named": fix, "auto": "auto"}, "config.json", "tokens.npy", **options)
+    assert (
+        result["named"]["loss"] == result["auto"]["loss"]
+        and result["named"]["step_bytes"] == result["auto"]["step_bytes"]
+    )
+
+
+def test_a_column_that_no_run_will_have_is_refused_before_training():
+    words = "--data tokens.npy --model config.json --length 4 --devices 2 --rounds 1 --seeds 1 --methods ring --out run"
+    with pytest.raises(SystemExit, match="do you mean gradient_norm?"):
+        command.compare([*words.split(), "--columns", "loss", "last_2", "grad_norm"])
+    assert not Path("run").exists()
+
+
+@pytest.mark.parametrize("name", cases("ring", further=["fsdp", "diloco", "asynchronous"]))
+def test_a_column_that_a_run_has_is_not_refused(name):
+    result = run.compare([name], "config.json", "tokens.npy", **OPTIONS | {"devices": 2, "length": 4})
+    declared = _OnDevices.columns(None)
+    assert set(result[name]) - declared <= {"loss", "accuracy", "perplexity"}
+    assert name not in ("ring", "fsdp") or declared <= set(result[name])
