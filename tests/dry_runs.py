@@ -92,7 +92,7 @@ def random_plan(seed: int) -> Plan:
     choose = random.Random(seed).choice
     family, sizes = choose([llama, llama, gpt2]), choose(MESHES)
     return Plan(
-        config=family(choose([1024, 2048, 4096]), choose([2, 4, 4]), choose([32_000, 50_304, 128_256])),
+        config=family(choose([1024, 2048, 4096]), choose([2, 4, 8]), choose([32_000, 50_304, 128_256])),
         length=choose([512, 1024, 2048, 4096]),
         sizes=sizes,
         microbatches=choose([2, 4] if sizes[1] > 1 else [1, 1, 2, 4]),

@@ -92,10 +92,12 @@ class Partition:
           A program without calls.
         """
         jaxpr = self._program.jaxpr
+        pairs = list(zip(jaxpr.outvars, results, strict=True))
+        only_returned = {v: placement for v, placement in pairs if variables(v) and self._reads[v] == 1}
 
         def on_device(*inputs: Any) -> list:
             known = dict(zip([*jaxpr.constvars, *jaxpr.invars], [*self._program.consts, *inputs], strict=True))
-            device = _Device(self, self._axis, known)
+            device, finished = _Device(self, self._axis, known), dict[Any, Any]()
             for eqn, step in zip(jaxpr.eqns, self._steps, strict=True):
                 operands = device.operands(eqn, step.way, is_backward=any(v in (backward or ()) for v in eqn.outvars))
                 if step.bodies:
@@ -104,8 +106,8 @@ class Partition:
                 else:
                     values = rules.computed(eqn, step.way, operands, self._axis)
                 known |= zip(eqn.outvars, values, strict=True)
-            pairs = zip(jaxpr.outvars, results, strict=True)
-            return [splits.masked(device.read(v, placement), placement, self._axis) for v, placement in pairs]
+                finished |= {v: device.result(v, only_returned[v]) for v in eqn.outvars if v in only_returned}
+            return [finished[v] if variables(v) & finished.keys() else device.result(v, new) for v, new in pairs]
 
         shapes = [splits.local(v.aval, self._array(v).placement, self._axis.size) for v in jaxpr.invars]
         return tracing.traced(on_device, shapes, sizes)
@@ -262,6 +264,10 @@ class _Device:
             x, old = (self._changed[whole], None) if whole in self._changed else (self._known[v], old)
             self._changed[wanted] = self._sent(v, x, old, new)
         return self._changed[wanted]
+
+    def result(self, v: Any, placement: Placement) -> Any:
+        """An array as the program returns it."""
+        return splits.masked(self.read(v, placement), placement, self._axis)
 
     def _sent(self, v: Any, x: Any, old: Placement, new: Placement) -> Any:
         """Changes the placement of a variable's array, in 16 bits where the model computes in them."""

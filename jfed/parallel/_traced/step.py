@@ -15,6 +15,7 @@ from jfed._axis import permute
 from jfed._jax import bodies, kernels
 from jfed._jax.programs import run
 from jfed.collectives import _buckets
+from jfed.parallel._traced import pacing
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
 from jfed.parallel._traced.executor import Pipeline
@@ -53,6 +54,9 @@ class BatchGradient:
         for name in ("tensor", "data"):
             if request.size(name) > 1:
                 whole = self._partitioned(whole, Axis(name, request.size(name)), name in plan.batch_axes)
+        if not is_pipeline and (request.fully_sharded or request.size("tensor") > 1):
+            gradients = whole.program.jaxpr.outvars[2:]
+            whole = whole._replace(program=pacing.paced(whole.program, gradients, self._layout.mesh.shape))
         self._whole, self.loss = whole, whole.program.out_avals[0]
         self.stages = staging.divided(whole, recompute=request.recompute and is_pipeline)
         self.pipeline = None if request.schedule is None else Pipeline(self.stages, request.schedule, request.fill)
