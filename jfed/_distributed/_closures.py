@@ -11,7 +11,7 @@ from typing import Any
 import jax
 from jax.extend.core import ClosedJaxpr
 
-from jfed import messages, tree
+from jfed import _unread, messages, tree
 from jfed._distributed import _scheduler
 from jfed._jax import compatibility
 from jfed.core import Tree
@@ -33,7 +33,7 @@ def declare(frozen: Tree) -> None:
 
 def warn_of_copies(where: str, frozen: Tree) -> None:
     """Warns if large arrays that programs will close over, and that are not split, are copied into each of them."""
-    whole = [x for x in jax.tree.leaves(frozen) if not is_split(x)]
+    whole = [x for x in jax.tree.leaves(frozen) if not is_split(x) and not isinstance(x, _unread.Unread)]
     if tree.nbytes(whole) > _LARGE and compatibility.copies_constants():
         messages.warn(
             messages.SlowOrLarge,

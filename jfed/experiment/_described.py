@@ -105,8 +105,8 @@ def is_outside_jax(function: Any) -> bool:
 
 def _sample(params: Tree) -> list[np.ndarray]:
     """Some numbers of each array of a large model, chosen on its device."""
-    arrays = [x if isinstance(x, jax.Array) else np.asarray(x) for x in jax.tree.leaves(params)]
-    return [on_host(x.ravel()[:: x.size // 1000 + 1]) for x in arrays]
+    arrays = (x if isinstance(x, jax.Array) else np.asarray(x) for x in jax.tree.leaves(params))
+    return [on_host(x.ravel()[:: x.size // 1000 + 1].copy()) for x in arrays]
 
 
 def _is_private(value: Any) -> bool:

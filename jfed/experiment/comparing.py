@@ -210,7 +210,8 @@ def compare(
             options = _released.with_former_reading(options, target.folder)
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
-        workloads = _planning.workloads_of(design, options, validates=validates)
+        is_dry = _dry_run.is_asked(options.get("dry_run"))
+        workloads = _planning.workloads_of(design, options, validates=validates, is_dry=is_dry)
         with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
             with _choices.using(target.choices()), _hardware.absent(_dry_run.accelerator_of(options.get("dry_run"))):
                 return _compared(design, options, workloads, target, doubts)

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _marks, _origins, _validate, messages, tree
+from jfed import _marks, _origins, _unread, _validate, messages, tree
 from jfed._distributed import _closures
 from jfed._programs._frozen import SCALE
 from jfed.core import Tree
@@ -64,6 +64,10 @@ class Part:
     def __repr__(self) -> str:
         return f"Part(of {self.model!r})"
 
+    def _whole(self, params: Tree) -> Tree:
+        """A comparison may leave frozen matrices in their files, from where a mesh takes them."""
+        return self.into(_unread.arrays(self.frozen), params)
+
     def apply(self, params: Tree, x: Tree, key: jax.Array | None = None) -> Tree:
         """Predicts as the model does, with the part in it.
 
@@ -75,7 +79,7 @@ class Part:
         Returns:
           The outputs of the model's `apply`.
         """
-        return self.model.apply(labels.as_whole(self.into(self.frozen, params)), x, key)
+        return self.model.apply(labels.as_whole(self._whole(params)), x, key)
 
     def features_and_logits(
         self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
@@ -91,7 +95,7 @@ class Part:
         Returns:
           `(features, logits)`.
         """
-        return self.model.features_and_logits(labels.as_whole(self.into(self.frozen, params)), x, key, real)
+        return self.model.features_and_logits(labels.as_whole(self._whole(params)), x, key, real)
 
     def is_head(self, path: str) -> bool:
         """Whether the parameter of the part at a path belongs to the model's head, or adapts it."""
@@ -133,7 +137,7 @@ class Part:
         Returns:
           Its result.
         """
-        return methods.call(self.model, self.into(self.frozen, params), methods.Request(name, x, args), key, real)
+        return methods.call(self.model, self._whole(params), methods.Request(name, x, args), key, real)
 
     def merged(self, params: Tree) -> Tree:
         """Returns parameters for `model` that predict the same, with factors added to their matrices.
@@ -148,7 +152,7 @@ class Part:
             change = sum(factors.change() for factors in layer["factors"])
             return rest | {"kernel": _plus(_quantised.unpacked(layer["kernel"]), change)}
 
-        return jax.tree.map(one, self.into(self.frozen, params), is_leaf=_has_factors)
+        return jax.tree.map(one, self._whole(params), is_leaf=_has_factors)
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -159,7 +163,7 @@ class Part:
     def before_logits(self) -> Callable | None:
         """As `Pretrained.before_logits`, of the part's parameters."""
         inner = getattr(self.model, "before_logits", None)
-        return inner and (lambda params, x, key: inner(self.into(self.frozen, params), x, key))
+        return inner and (lambda params, x, key: inner(self._whole(params), x, key))
 
 
 AnyModel = Model | Pretrained | Part
@@ -430,7 +434,8 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
         whole = _changed(whole, {path: given.pop(path) for path in paths}, lambda old, new: new.astype(old.dtype))
         return into(whole, given)
 
-    return Part(init_fn, model, jax.tree.map(jnp.asarray, params), into_fn, tuple(paths))
+    frozen = jax.tree.map(lambda x: x if isinstance(x, _unread.Unread) else jnp.asarray(x), params)
+    return Part(init_fn, model, frozen, into_fn, tuple(paths))
 
 
 def _checked(where: str, model: Any, params: Tree) -> Arrays:

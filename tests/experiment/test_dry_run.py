@@ -13,7 +13,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _hardware, _machine, models, run, tree
+from jfed import _hardware, _machine, _unread, models, run, tree
 from jfed.experiment import _strategies, command
 from jfed.experiment._workloads.distributed import costs
 from jfed.experiment._workloads.text.workload import _OnDevices
@@ -57,6 +57,18 @@ def test_it_reads_no_weight_of_a_pretrained_model(tmp_path, monkeypatch, capsys)
     monkeypatch.setattr("jfed._unread.Unread.__array__", None)
     command.compare(f"--data tokens.npy --model {folder} --length 8 --devices 2 --methods fsdp --dry-run".split())
     assert re.search(r"Predicted for CPU.*fsdp +2 .* yes ", capsys.readouterr().out, re.DOTALL)
+
+
+def test_a_frozen_model_stays_unread_and_counts_as_it_would_lie(capsys, monkeypatch):
+    model = models.from_config(LLAMA | {"vocab_size": 1024})
+    weights = tree.nbytes(params := model.init(jax.random.key(0)))
+    models.save_pretrained("frozen", model, params, tokenizer=tiny_models.FOLDER / "llama")
+    read, whole = [], _unread.Unread.__array__
+    monkeypatch.setattr(_unread.Unread, "__array__", lambda x, *a, **k: read.append(x.ndim) or whole(x, *a, **k))
+    run.compare(["ring", "fsdp"], "frozen", "tokens.npy", lora=1, dry_run="a100", **OPTIONS)
+    text = capsys.readouterr().out
+    assert set(read) == {1}
+    assert [sizes_in(text, name)[0] / weights for name in ("ring", "fsdp")] == pytest.approx([1, 0.25], rel=0.1)
 
 
 @pytest.mark.parametrize("name", cases("zero2", further=[name for name in _strategies.__all__ if name != "zero2"]))

@@ -3,6 +3,7 @@
 import collections
 import gc
 import json
+import shutil
 from pathlib import Path
 
 import jax
@@ -36,7 +37,7 @@ def bytes_by_device(older):
     return [sum(buffers.values()) for buffers in held.values()]
 
 
-@pytest.mark.parametrize("start", cases("pretrained", further=["from scratch", "resumed"]))
+@pytest.mark.parametrize("start", cases("pretrained", further=["from scratch", "resumed", "LoRA", "tuned"]))
 def test_no_device_holds_more_than_its_share_in_any_phase(start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for module, name in ((_unread, "_SMALL"), (shards, "_FILE"), (_beginning, "_LARGE")):
@@ -48,6 +49,7 @@ def test_no_device_holds_more_than_its_share_in_any_phase(start, tmp_path, monke
     name = str(folder / "config.json" if start == "from scratch" else folder)
     if start == "resumed":
         run.compare(["fsdp"], name, "tokens.npy", **OPTIONS | {"rounds": 1})
+    options = {"LoRA": {"lora": 1}, "tuned": {"tune": {"learning_rate": [0.01, 0.001]}}}.get(start, {})
     older, fullest = {id(x): x for x in jax.live_arrays()}, {}
 
     def watch(home, name):
@@ -64,9 +66,10 @@ def test_no_device_holds_more_than_its_share_in_any_phase(start, tmp_path, monke
     phases = (placing, "first_state"), (placing, "with_root"), (shards, "save"), (_tensor_files, "write")
     for phase in (*phases, *[(checkpoint, "restore")] * (start == "resumed")):
         watch(*phase)
-    run.compare(["fsdp"], name, "tokens.npy", resume=start == "resumed", **OPTIONS)
-    share = 3 * tree.nbytes(jax.eval_shape(model.init, KEY)) / 8
-    assert len(fullest) == 4 + (start == "resumed") and 0.9 < max(fullest.values()) / share < 1.05, fullest
+    run.compare(["fsdp"], name, "tokens.npy", resume=start == "resumed", **OPTIONS | options)
+    share = (1 if start == "LoRA" else 3) * tree.nbytes(jax.eval_shape(model.init, KEY)) / 8
+    assert len(fullest) == {"resumed": 5, "LoRA": 3}.get(start, 4)  # LoRA's checkpoint is one small file
+    assert 0.9 < max(fullest.values()) / share < 1.05, fullest
 
 
 MESHES = {
@@ -141,6 +144,22 @@ def test_the_checksum_of_a_program_covers_its_unread_weights(tmp_path):
     folders = tiny_models.FOLDER / "gpt2", tmp_path / "same", tmp_path / "other"
     first, same, other = (digest(jax.make_jaxpr(loading._unread_model(folder).init)(KEY)) for folder in folders)
     assert first == same != other
+
+
+@pytest.mark.parametrize("method", cases(further=["fsdp", "tensor", "mesh", "pipeline:microbatches=2"]))
+@pytest.mark.parametrize("options", [{}, {"precision": "bfloat16", "remat": True}])
+def test_a_frozen_model_from_its_files_trains_and_merges_as_a_loaded_one(method, options, tmp_path, monkeypatch):
+    """Beside a ring, which needs the whole model, a comparison loads it."""
+    monkeypatch.chdir(tmp_path)
+    np.save("tokens.npy", np.arange(900) % 20)
+    options = OPTIONS | options | {"devices": 2, "lora": 2, "model": str(tiny_models.FOLDER / "llama")}
+    run.compare({"it": method}, train="tokens.npy", **options | {"rounds": 1})
+    shutil.copytree("run", "continued")
+    run.compare({"it": method}, train="tokens.npy", resume=True, **options)
+    run.compare({"it": method, "ring": "ring"}, train="tokens.npy", resume=True, **options | {"out": "continued"})
+    run.compare({"it": method, "ring": "ring"}, train="tokens.npy", **options | {"out": "loaded"})
+    for file in ("model/model.safetensors", "adapter/adapter_model.safetensors"):
+        assert len({Path(out, "it", file).read_bytes() for out in ("run", "continued", "loaded")}) == 1
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ FAULTS = [
     Fault(
         "own model: frozen weights stay whole",
         "jfed/parallel/_traced/plan.py",
-        "constants = frozen.found_in(forward.program, request.frozen)",
+        "constants = frozen.found_in(forward.program, request.frozen, is_split=is_split)",
         "constants = {}",
         "tests/parallel/test_any_model.py -k closes_over",
     ),

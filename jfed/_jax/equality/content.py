@@ -78,7 +78,7 @@ def content(value: Any) -> Hashable:
         is_large = isinstance(value, jax.Array) and value.size > _LARGE  # such as a frozen model's; it cannot change
         if is_key or is_large or isinstance(value, jax.core.Tracer):
             return id(value)
-        if not getattr(value, "is_fully_addressable", True):
+        if not getattr(value, "is_fully_addressable", True):  # it lies with other processes, or in a file
             return id(value)
         return value.shape, value.dtype, *pieces(value)
     try:

@@ -3,6 +3,7 @@
 Notation: E examples, B examples in a batch.
 """
 
+import dataclasses
 import enum
 import inspect
 import math
@@ -15,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _stopwatch, _torch, _validate, messages, models
+from jfed import _marks, _stopwatch, _torch, _unread, _validate, messages, models
 from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
@@ -170,13 +171,14 @@ def _for_graph(model: Any, graph: Any, y: Any, *, regression: bool) -> Blueprint
     return plan
 
 
-def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None) -> Any:
+def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None, *, is_split: bool = False) -> Any:
     """Makes the model of a blueprint.
 
     Args:
       plan: the blueprint.
       own_model: the user's model, if the blueprint names none.
       converted: keeps models from PyTorch for the next call, since their graphs take seconds to export.
+      is_split: whether only `on_mesh` will run it, so that its frozen matrices can stay in their files.
 
     Returns:
       The model, with its precision and standardisation.
@@ -193,6 +195,8 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None)
             "with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
         )
     if plan.lora is not None:
+        if is_split and isinstance(model, models.Pretrained) and pretrained.is_name(plan.name):
+            model = dataclasses.replace(model, params=_unread.matrices_of(model.init) or model.params)
         frozen = model.params if isinstance(model, models.Pretrained) else model.init(jax.random.key(0))
         model = models.lora(model, frozen, rank=plan.lora, alpha=2.0 * plan.lora)
     model = models.mixed_precision(model, plan.precision)

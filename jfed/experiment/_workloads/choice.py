@@ -59,6 +59,7 @@ class Workloads:
         *,
         validates: bool = False,
         tests: bool = True,
+        is_dry: bool = False,
     ):
         """Reads nothing yet.
 
@@ -68,6 +69,7 @@ class Workloads:
           levels: all values that are given, also to single methods.
           validates: whether validation data choose the round.
           tests: False if nothing is evaluated, so that the data need no test part.
+          is_dry: whether nothing is run.
         """
         self.protocol = protocols.named(call["protocol"]) if "protocol" in call else None
         self._call, self._validates, self._tests = call, validates, tests
@@ -75,6 +77,7 @@ class Workloads:
         self._memo, self._models = Memo(), [level.get("model") for level in levels]
         self._arguments = set().union(*map(_by_name.taken_by, levels))
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
+        self._is_split = is_dry or all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         batches.reserve_devices(settings)
 
@@ -230,6 +233,7 @@ class Workloads:
             validates=self._validates,
             memo=self._memo,
             tunes_on_given=tunes and labels.leaf(options.get("validation")) is not None,
+            is_split=self._is_split,
         )
         workload = self._memo.once(("workload", *request), lambda: self._new(request))
         return self._memo.once(("pooled", workload), workload.pooled) if pooled else workload

@@ -140,7 +140,8 @@ def input_moments(request: Request, train: Tree) -> list[list[float]]:
 
 def model_of(request: Request, blueprint: Blueprint) -> Any:
     """The model of a blueprint; PyTorch modules are converted once for all workloads."""
-    return blueprints.built(blueprint, request.options["model"], request.memo.once(("converted",), dict))
+    converted: dict = request.memo.once(("converted",), dict)
+    return blueprints.built(blueprint, request.options["model"], converted, is_split=request.is_split)
 
 
 def loss_and_metrics(request: Request, model: Any, blueprint: Blueprint, task: Task) -> tuple[Callable, Callable]:

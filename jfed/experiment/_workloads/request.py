@@ -37,6 +37,7 @@ class Request(NamedTuple):
     validates: bool  # whether validation data choose the round
     memo: Memo
     tunes_on_given: bool = False  # whether hyperparameters are tuned on examples that are given as `validation`
+    is_split: bool = False  # whether no method of the call needs the whole model on a device
 
     @property
     def values(self) -> Values:

@@ -32,7 +32,7 @@ from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diver
 from jfed.experiment.folder import _changes, _folder
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.experiment.training._beginning import with_own_memory
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._training import Goal, start_of
 from jfed.models._inner.methods import TracedVariable
 from jfed.report._cells import TUNING_CURVES, final_summary, seed_folder
 from jfed.report._folder import _plain
@@ -192,7 +192,7 @@ def _best(
     if goal.order is None and len(grid.settings) > 1:
         population, examples = clients_and_examples()
         parts = cell.first().made()
-        state = client_state.init(parts.algorithm, initial(cell, 0)[0], client_state=goal.client_state)
+        state, _ = _started(cell, parts, 0, goal.client_state)
         untrained = parts.evaluation.means(state, examples, population)[goal.metric]
         ends = ending(grid.curves[goal.metric], goal.last).mean(1)
         if np.sum(ends < untrained) > np.sum(ends > untrained):
@@ -278,9 +278,7 @@ def _one_by_one(
     """What `_side_by_side` returns, for a user's evaluation on the host, large client states, or a stream."""
 
     def curves_of(parts: Made, seed: int) -> dict[str, np.ndarray]:
-        params, key = initial(cell, seed)
-        older = jax.live_arrays()
-        state = with_own_memory(client_state.init(parts.algorithm, params, client_state=place), older)
+        state, key = _started(cell, parts, seed, place)
         sampler, source = parts.trained_on(population, seed, tunes=tunes)
         runs: Callable = stream if isinstance(source, Source) else iterate
         points, arguments = [], (parts.algorithm, sampler, source, state, key)
@@ -296,6 +294,14 @@ def _one_by_one(
         parts = cell.with_values(setting).made()
         curves.append(_stacked([curves_of(parts, first_seed + i) for i in range(seeds)]))
     return Sweep(settings, np.arange(every, cell.rounds + 1, every), _stacked(curves), (), len(settings))
+
+
+def _started(cell: Cell, parts: Made, seed: int, place: str) -> tuple[Tree, jax.Array]:
+    """The first state of a seed, whose memory a run may reuse, and the key of its rounds."""
+    params, key, state_of = start_of(cell, parts, seed)
+    older = jax.live_arrays()
+    state = state_of(params) if state_of else client_state.init(parts.algorithm, params, client_state=place)
+    return with_own_memory(state, older), key
 
 
 def _stacked(trees: list[Tree]) -> Tree:

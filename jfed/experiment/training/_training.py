@@ -158,8 +158,9 @@ class Seeds:
         cell, goal = self._cell, self._goal
         _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
         examples = place(self._room.padded(*cell.clients.of_seed(seed)))
-        first_state = extras_of(self._parts).first_state if cell.workload.start is None else None
-        start = _in_place(cell, seed, first_state) if first_state else _Start(*place(_start(own, cell, seed)))
+        start = start_of(cell, self._parts, seed)
+        if start.state_of is None:
+            start = _Start(*place((start.params, secret.key_of(own) if "secret" in cell.probes else start.key)))
         bar = f"{self._title}, {_words_for(shown)}" if shown else None
         yield from _train_seed(own, cell, self._parts, examples, start, goal, bar, seed=seed, ahead=ahead)
 
@@ -177,16 +178,13 @@ class _Start(NamedTuple):
     state_of: Callable[[Tree], Tree] | None = None  # in place of the algorithm's `init`
 
 
-def _in_place(cell: Cell, seed: int, first_state: Callable[[jax.Array], Tree]) -> _Start:
-    """The start of a run whose state alone holds the initial model, with the keys of `initial`."""
+def start_of(cell: Cell, parts: Made, seed: int) -> _Start:
+    """As `initial`; where the workload can make a first state in place, only that will hold the initial model."""
+    first_state = extras_of(parts).first_state
+    if first_state is None or cell.workload.start is not None:
+        return _Start(*initial(cell, seed))
     init_key, run_key = jax.random.split(jax.random.key(seed))
     return _Start(jax.eval_shape(cell.model.init, init_key), run_key, lambda params: first_state(init_key))
-
-
-def _start(run: report.Run, cell: Cell, seed: int) -> tuple[Tree, jax.Array]:
-    """The initial model of a run, and the key of its rounds."""
-    params, key = initial(cell, seed)
-    return params, secret.key_of(run) if "secret" in cell.probes else key
 
 
 def _words_for(seeds: Sequence[int]) -> str:

@@ -1,7 +1,7 @@
 """Frozen weights, such as those under a LoRA adapter, which a mesh splits like the parameters.
 
-A loss closes over them, so they are constants of its program. They become further inputs, after the parameters, and lie
-in the state. Checkpoints leave them out.
+A loss closes over them, so they are constants of its program, or it reads them from files. They become further inputs,
+after the parameters, and lie in the state. Checkpoints leave them out.
 """
 
 import dataclasses
@@ -14,14 +14,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Var
 
-from jfed import _marks, _validate, tree
+from jfed import _marks, _unread, _validate, tree
 from jfed._jax import dataflow, programs
 from jfed._training import _keys
 from jfed.core import Tree
 from jfed.models.parts import AnyModel, Part
 from jfed.parallel._traced.state import Layout, Shards
-
-_SMALLEST = 256  # numbers of a constant matrix that is worth splitting
 
 
 def declared(model: AnyModel) -> dict[str, Any]:
@@ -32,12 +30,16 @@ def declared(model: AnyModel) -> dict[str, Any]:
     return {} if converted is None else converted.frozen()
 
 
-def found_in(program: ClosedJaxpr, known: Mapping[str, Any]) -> dict[str, Any]:
-    """The matrices among the constants that a program reads, by their paths in `known` or else by numbers."""
+def found_in(program: ClosedJaxpr, known: Mapping[str, Any], *, is_split: bool) -> dict[str, Any]:
+    """The frozen matrices that a program reads, by their paths in `known` or else by numbers.
+
+    Constants count only if the model `is_split`.
+    """
     paths = {_address(x): path for path, x in known.items()}
     read = dataflow.last_uses(program.jaxpr.eqns, program.jaxpr.outvars)
-    constants = zip(program.jaxpr.constvars, program.consts, strict=True)
-    matrices = {_address(x): x for v, x in constants if v in read and _is_matrix(x)}
+    constants = dict(zip(program.jaxpr.constvars, program.consts, strict=True)) if is_split else {}
+    constants |= _unread.sources_in(program)
+    matrices = {_address(x): x for v, x in constants.items() if v in read and _is_matrix(x)}
     return {paths.get(address, f"constant_{number}"): x for number, (address, x) in enumerate(matrices.items())}
 
 
@@ -46,12 +48,13 @@ def as_inputs(program: ClosedJaxpr, arrays: Sequence[Any], start: int) -> Closed
     jaxpr, inputs = program.jaxpr, [Var(jax.core.ShapedArray(x.shape, jnp.result_type(x))) for x in arrays]
     input_at = dict(zip(map(_address, arrays), inputs, strict=True))
     constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
-    replaced = {v: input_at[_address(x)] for v, x in constants.items() if _is_matrix(x) and _address(x) in input_at}
+    weights = constants | _unread.sources_in(program)
+    replaced = {v: input_at[_address(x)] for v, x in weights.items() if _is_matrix(x) and _address(x) in input_at}
 
     def read(atoms: Sequence[Any]) -> list:
         return [replaced.get(v, v) if isinstance(v, Var) else v for v in atoms]
 
-    eqns = [eqn.replace(invars=read(eqn.invars)) for eqn in jaxpr.eqns]
+    eqns = [eqn.replace(invars=read(eqn.invars)) for eqn in jaxpr.eqns if replaced.keys().isdisjoint(eqn.outvars)]
     others = {v: x for v, x in constants.items() if v not in replaced}
     inputs = [*jaxpr.invars[:start], *inputs, *jaxpr.invars[start:]]
     return programs.built(inputs, eqns, read(jaxpr.outvars), jaxpr, others)
@@ -71,7 +74,9 @@ class Frozen:
 
     def packed(self) -> "FrozenShards":
         """Gives each device its part."""
-        return FrozenShards(self.layout.packed(self.layout.distributed(self.arrays)), self)
+        pairs = zip(self.arrays, self.layout.spread(), strict=True)
+        arrays = [_unread.in_shards(x, like.sharding) if isinstance(x, _unread.Unread) else x for x, like in pairs]
+        return FrozenShards(self.layout.packed(self.layout.distributed(arrays)), self)
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=["shards"], meta_fields=["source"])
@@ -97,12 +102,12 @@ class FrozenShards(tree.Packed):
 
 
 def _is_matrix(x: Any) -> bool:
-    return _validate.is_concrete(x) and np.ndim(x) > 1 and np.size(x) >= _SMALLEST and not _keys.is_key(x)
+    return _validate.is_concrete(x) and np.ndim(x) > 1 and np.size(x) >= _unread.MATRIX and not _keys.is_key(x)
 
 
 def _address(x: Any) -> Hashable:
     """Identifies an array; JAX wraps those of numpy when it traces."""
-    if isinstance(x, jax.Array):
+    if isinstance(x, jax.Array | _unread.Unread):
         return id(x)
     view = np.asarray(x)
     return view.ctypes.data, view.shape, view.strides, view.dtype

@@ -106,8 +106,8 @@ def of(request: Request) -> Plan:
         if request.size("tensor") == 1:
             check_batch(request, request.batch, batch_axes)
         forward = _forward(request, request.batch)
-        if request.fully_sharded or request.schedule is not None or request.size("tensor") > 1:
-            constants = frozen.found_in(forward.program, request.frozen)
+        is_split = request.fully_sharded or request.schedule is not None or request.size("tensor") > 1
+        constants = frozen.found_in(forward.program, request.frozen, is_split=is_split)
         example = _traced(request, forward, list(constants.values()))
     names, places = [*request.names(), *constants], [Place(x.shape, x.dtype) for x in (*leaves, *constants.values())]
     if example and request.size("tensor") > 1:

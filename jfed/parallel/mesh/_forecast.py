@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
-from jfed import _hardware, _machine, tree
+from jfed import _hardware, _machine, _unread, tree
 from jfed._hardware import Accelerator
 from jfed._jax import bodies, operations
 from jfed._programs import _buffers, _inventory
@@ -92,7 +92,8 @@ class Forecast:
         self._arguments = self.state, batch, key
         self._program, self.devices, self._sharing = _of_a_device(jax.make_jaxpr(method.round)(*self._arguments))
         temporary = _buffers.temporary_bytes(self._program, _are_in_place(self._program))
-        self.step = Need(tree.nbytes(self._program.in_avals) // self._sharing, temporary // self._sharing)
+        held = tree.nbytes(self._program.in_avals) // self._sharing + _unread.nbytes_within(self._program.jaxpr)
+        self.step = Need(held, temporary // self._sharing)
 
     def phases(self, evaluate: Callable[[Tree], Tree]) -> dict[str, Need]:
         """The needs from loading to export, for an evaluation of a state."""

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _validate, declare, mesh, messages, tree
+from jfed import _machine, _marks, _validate, declare, mesh, messages, tree
 from jfed._distributed import _processes, _virtual
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
@@ -194,6 +194,11 @@ class Distributed(examples.Examples):
 def is_strategy(method: Callable) -> bool:
     """Whether a method trains on the devices that a comparison gives to it."""
     return "devices" in _by_name.declaration(method).usual or bool({"workers", "mesh"} & _by_name.takes(method))
+
+
+def splits_model(method: Callable) -> bool:
+    """Whether a method is one of jfed's strategies that run a model only by a plan of `on_mesh`."""
+    return _marks.behind_partial(method) in (*_OF_SEVERAL_AXES, _strategies.fsdp, _strategies.auto)
 
 
 def reserve_devices(settings: Sequence[Values]) -> None:
