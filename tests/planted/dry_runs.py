@@ -64,6 +64,6 @@ FAULTS = [
         "jfed/experiment/_workloads/objective.py",
         "is_split=request.is_split",
         "is_split=False",
-        "tests/experiment/test_placing.py -k 'share and LoRA'",
+        "tests/experiment/test_placing.py -k any_phase[LoRA]",
     ),
 ]
