@@ -59,6 +59,15 @@ def pretended_cudnn(monkeypatch):
     monkeypatch.setattr(fused_attention_stablehlo, "check_compute_capability", lambda least: least == "8.0")
 
 
+@pytest.fixture
+def with_kernel(pretended_gpu, pretended_cudnn, monkeypatch):
+    """Lets jfed's attention run stand-ins for cuDNN's kernels; returns a function that installs other ones."""
+    from helpers import fused_kernels
+
+    fused_kernels.install(monkeypatch)
+    return lambda **kernels: fused_kernels.install(monkeypatch, **kernels)
+
+
 def group_of(item):
     """Returns the name of the programs that a test shares with others, if it does."""
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")

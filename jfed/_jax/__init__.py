@@ -7,6 +7,8 @@ programs        traces, evaluates and builds programs
 passes          `inline`, `rewrite` and `propagate`, and the fixed point of a loop
 dataflow        a program without calls as a graph
 equality/       the five ways to compare programs
+fused_attention the two kernels of cuDNN's attention, each as a function
+partitioning    lowers a kernel for each device's part of its operands
 transfers       what `jax.transfer_guard` lets pass
 unread          the rule for a program that cannot be read
 

@@ -14,6 +14,7 @@ from typing import Any
 import jax
 import jax.extend.core
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.interpreters import batching, mlir, partial_eval
 
@@ -146,6 +147,29 @@ def lower_with_devices(primitive: Any) -> None:
     from jax._src import dispatch
 
     dispatch.prim_requires_devices_during_lowering.add(primitive)
+
+
+def devices_by_part(sharding: Any, rank: int) -> np.ndarray:
+    """The numbers of the devices in a sharding of XLA, as [*parts of each dimension, manual axes, copies]."""
+    from jax._src.lib import xla_client
+
+    of_xla = sharding._to_xla_hlo_sharding(rank)
+    if not of_xla.is_tiled():
+        return np.arange(sharding.num_devices).reshape(*[1] * rank, *((-1, 1) if of_xla.is_manual() else (1, -1)))
+    devices = np.reshape(of_xla.tile_assignment_devices(), of_xla.tile_assignment_dimensions())
+    if xla_client.OpSharding.Type.MANUAL not in of_xla.subgroup_types():
+        return devices.reshape(*devices.shape[:rank], 1, -1)
+    devices = np.moveaxis(devices, rank + of_xla.subgroup_types().index(xla_client.OpSharding.Type.MANUAL), rank)
+    return devices.reshape(*devices.shape[: rank + 1], -1)
+
+
+def sharding_by_part(devices: np.ndarray, like: Any) -> Any:
+    """The inverse of `devices_by_part`, on the devices of another sharding of XLA."""
+    from jax._src.lib import xla_client
+
+    groups = [xla_client.OpSharding.Type.MANUAL, xla_client.OpSharding.Type.REPLICATED]
+    of_xla = xla_client.HloSharding.subgroup_with_device_ordering(np.ascontiguousarray(devices, np.int64), groups)
+    return type(like)(like._device_assignment, of_xla)
 
 
 # Names and parameters that have changed.

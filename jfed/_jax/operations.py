@@ -38,6 +38,7 @@ class Row(NamedTuple):
     plain: Callable | None = None  # `(*operands, **parameters)`, which computes it by JAX's operations
     stands_for: Callable[[Operation], Operation] | None = None  # the operation whose kind and axes it has
     rounds_to: Callable[[Mapping], Any] = lambda parameters: None  # the dtype to which it first casts its operands
+    kernel: str | None = None  # for a note, the name of a GPU's kernel that `plain` does not use
 
 
 def _rows(names: str, *row: Any) -> dict[str, Row]:
@@ -133,6 +134,11 @@ def rounds_to(eqn: JaxprEqn) -> Any:
 def plain(eqn: JaxprEqn) -> Callable | None:
     """The `plain` function of an operation's row."""
     return ROWS.get(eqn.primitive.name, _UNKNOWN).plain
+
+
+def kernel(eqn: JaxprEqn) -> str | None:
+    """The name of the kernel that an operation loses if it is replaced by its plain form."""
+    return ROWS.get(eqn.primitive.name, _UNKNOWN).kernel
 
 
 def plain_form(eqn: JaxprEqn) -> ClosedJaxpr | None:

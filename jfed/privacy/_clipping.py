@@ -26,7 +26,7 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed import _machine, messages, tree
-from jfed._jax import bodies, dataflow, passes, programs
+from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed._programs import _factors, _memory
 from jfed._programs._factors import Term
 from jfed.core import Tree
@@ -115,12 +115,18 @@ def _traced(one: Callable, examples: Tree) -> tuple[ClosedJaxpr, list[_Weight], 
     """The program of one example without calls, its weights, and the structure of its results."""
     arguments = jax.eval_shape(lambda: (tree.take(examples, jnp.int32(0)), jnp.int32(0)))
     nested, shapes = jax.make_jaxpr(one, return_shape=True)(*arguments)
+    _note_kernels(nested)
     # It is differentiated already, so nothing need stay closed. Each weight then keeps the smaller of its gradient and
     # its factors, and the barriers leave to a checkpoint the other activations that it saves.
     program = passes.inline(nested, keep=(bodies.CustomRule,), barriers=True).program
     makers = {variable: eqn for eqn in program.jaxpr.eqns for variable in eqn.outvars}
     gradients = program.jaxpr.outvars[: len(jax.tree.leaves(shapes[0]))]
     return program, [_planned(x, makers) for x in gradients], jax.tree.structure(shapes)
+
+
+def _note_kernels(nested: ClosedJaxpr) -> None:
+    for kernel in filter(None, map(operations.kernel, bodies.equations(nested.jaxpr))):
+        _note_once(f"DP-SGD uses plain JAX in place of {kernel}, since it rewrites the gradient of each example")
 
 
 def _note_hidden(weights: list[_Weight]) -> None:

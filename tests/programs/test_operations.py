@@ -18,7 +18,7 @@ from jfed._jax import axes, bodies, kernels, operations, passes, programs
 from jfed._jax.operations import Kind
 from jfed._programs import _dependence, _frozen, _head, _inventory, _tables
 from jfed.models import dense
-from jfed.models._attention import cudnn
+from jfed.models._attention import Standard, primitives
 
 ROWS, PAIRS = np.array([2, 0]), np.array([[1, 0], [2, 2]])
 
@@ -36,7 +36,7 @@ def convolution(**options):
 
 
 def attention(*qkv):
-    return cudnn._ATTENTION.bind(*qkv, standard=cudnn.Standard(1.0, causal=True))[0]
+    return primitives.ATTENTION.bind(*qkv, standard=Standard(1.0, causal=True))[0]
 
 
 FUNCTIONS = {  # each with the shapes of its operands

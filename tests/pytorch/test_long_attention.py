@@ -7,6 +7,7 @@ import torch
 from helpers.mesh_axes import assert_close
 
 from jfed import models, tree
+from jfed._jax import bodies
 from jfed.models._attention import blocks
 
 KEY, X = jax.random.key(0), np.random.default_rng(0).normal(size=(2, 7, 8)).astype("float32")
@@ -66,3 +67,17 @@ def test_scores_of_16_bits_have_their_softmax_in_32(dtype):
     module = Sharp(8, 2)
     model = models.from_torch(module, X, pretrained=True)
     assert_close(jax.jit(model.apply)(model.init(KEY), X), module(torch.from_numpy(X)).detach().numpy(), 0.02)
+
+
+def test_the_kernel_gets_grouped_keys_without_copies(with_kernel):
+    class Grouped(torch.nn.Linear):
+        def forward(self, x):
+            heads = super().forward(x).half().unflatten(-1, (8, 8)).transpose(1, 2).split([4, 2, 2], 1)
+            return torch.nn.functional.scaled_dot_product_attention(*heads, is_causal=True, enable_gqa=True).float()
+
+    module, x = Grouped(8, 64), X[:, :6]
+    model = models.from_torch(module, x, pretrained=True)
+    traced = jax.jit(model.apply).trace(model.init(KEY), x)
+    (call,) = (eqn for eqn in bodies.equations(traced.jaxpr.jaxpr) if eqn.primitive.name == "jfed_attention")
+    assert [v.aval.shape[2] for v in call.invars] == [4, 2, 2]
+    assert_close(jax.jit(model.apply)(model.init(KEY), x), module(torch.from_numpy(x)).detach().numpy(), 0.01)

@@ -5,15 +5,19 @@ Source: Rabe and Staats 2021 (arXiv:2112.05682), without their chunks of keys.
 Notation: T queries, t in a block; S keys.
 """
 
+import functools
 import math
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.extend.random import threefry2x32_p
 
-from jfed import _axis, _machine
+from jfed import _axis, _machine, messages
+
+_Output = TypeVar("_Output")  # an array with the axes of the queries, or a tree of such
 
 _QUERIES = 512  # of a block on an accelerator; a sequence with no more is short
 _QUERIES_ON_CPU = 128  # whose scores stay in its caches
@@ -27,25 +31,39 @@ def is_long(queries: int, keys: int, *, saves_memory: bool = False) -> bool:
     return min(queries, keys) >= _LONG_ON_CPU
 
 
+def note(queries: int, reason: str) -> None:
+    """Says once for each length and reason why a GPU uses plain JAX; the reason follows "cuDNN's kernel"."""
+    if _machine.host_runs_loops():
+        _note_once(f"attention over {queries} tokens is computed in plain JAX, since cuDNN's kernel {reason}")
+
+
+_note_once = functools.cache(messages.note)
+
+
 def attended(
-    formula: Callable[..., jax.Array],
+    formula: Callable[..., _Output],
     q: jax.Array,
     k: jax.Array,
     v: jax.Array,
     by_query: Sequence[jax.Array | None],
     axis: int,
-) -> jax.Array:
+) -> _Output:
     """Computes `operation.attend` in blocks of equal size; the last is filled up with copies of the last query."""
     length = q.shape[axis]
     count = -(-length // (_QUERIES if _machine.on_accelerator() else min(_QUERIES, _QUERIES_ON_CPU)))
 
     @jax.checkpoint
-    def of_block(block: tuple) -> jax.Array:
+    def of_block(block: tuple) -> _Output:
         queries, positions, own = block
         return formula(queries, k, v, positions, *(own.get(i, x) for i, x in enumerate(by_query)))
 
     rows = {i: _cut(x, -2, count) for i, x in enumerate(by_query) if x is not None and x.shape[-2:-1] == (length,)}
     outputs = lax.map(of_block, (_cut(q, axis, count), _cut(lax.iota(jnp.int32, length), -1, count), rows))
+    return jax.tree.map(lambda x: _joined(x, axis, length), outputs)
+
+
+def _joined(outputs: jax.Array, axis: int, length: int) -> jax.Array:
+    """The inverse of `_cut`."""
     dim = outputs.ndim - 1 + axis
     return lax.slice_in_dim(lax.collapse(jnp.moveaxis(outputs, 0, dim), dim, dim + 2), 0, length, axis=dim)
 

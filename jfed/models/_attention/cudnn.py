@@ -1,34 +1,21 @@
 """Standard attention by cuDNN's fused kernel, after a probe on the GPU has agreed with plain JAX.
 
-The kernel has only a first derivative in reverse mode, and runs only on NVIDIA's GPUs. So three primitives stand for it
-until the program is lowered; other derivatives and other devices get their plain forms, in blocks:
-
-    attention   o  = A(q, k, v)
-    tangent     do = J(q, k, v) (dq, dk, dv)      linear in the tangents, and never fused
-    gradient    (dq, dk, dv) = J(q, k, v)' do     its transpose
-
-Notation: operands are [..., B, T, N, D] for B examples of T tokens, with N heads of size D. Each `vmap` adds a
-leading axis.
+See `standard` for the notation.
 """
 
 import functools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.export
 import jax.numpy as jnp
 import numpy as np
-from jax import lax
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 
-from jfed import _machine, messages
-from jfed._jax import compatibility, operations, programs
-from jfed._jax.axes import by_letters
-from jfed._programs import _probe
-from jfed.models._attention import blocks
+from jfed import _axis, messages
+from jfed.models._attention import limits, primitives
+from jfed.models._attention.standard import Standard, in_blocks
 
 products_in = jax.make_user_context(default_value=None)
 """The name of the dtype to which mixed precision will round the products that are traced now, if any."""
@@ -37,171 +24,142 @@ _SHORTEST = 128  # tokens, below which the scores are no larger than the operand
 _TOLERANCE = 8  # of the probe, in roundings of the dtype
 
 
-class Standard(NamedTuple):
-    """The formula softmax(scale q k') v; if it is causal, query i sees the keys up to i."""
+class Declined(NamedTuple):
+    """The answer for an attention that the kernel does not compute."""
 
-    scale: float
-    causal: bool
+    reason: str | None  # ends a sentence that begins "cuDNN's kernel"; None if the probe has said it
 
 
-def attended(q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Standard) -> jax.Array | None:
-    """Computes `operation.attend` by the kernel; None if that cannot or should not be done."""
+class _Case(NamedTuple):
+    """What decides whether cuDNN has a kernel."""
+
+    standard: Standard
+    dtype: str
+    queries: int
+    keys: int
+    size: int  # of a head
+    is_grouped: bool
+    mask: tuple[bool, bool] | None  # whether examples and whether heads have masks of their own
+    has_lengths: bool
+
+
+def attended(
+    q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Standard | str, hidden: limits.Hidden
+) -> jax.Array | Declined:
+    """Computes `operation.attend` by the kernel, if that can and should be done."""
+    if isinstance(standard, str):
+        return Declined(f"is not used with {standard}")
     dtype = _dtype_of_kernel(q)
-    if dtype is None or not _machine.host_runs_loops() or _probe.probing.value or not _fit(q, k, v, axis, standard):
-        return None
-    if not programs.is_compiling() or not _agrees(standard, dtype, q.shape[axis], k.shape[axis], q.shape[-1]):
-        return None
+    if dtype is None:
+        return Declined(f"takes 16 bits, not {q.dtype.name}")
+    if reason := _misfit(q, k, v, axis, standard, hidden.mask):
+        return Declined(reason)
+    if standard.window is not None and standard.window >= k.shape[axis]:
+        standard = standard._replace(window=None)
+    of_kernel = standard if hidden.mask is None else standard._replace(window=None)  # the mask will hold the window
+    if not _agrees(_case(q, k, axis, of_kernel, hidden, dtype)):
+        return Declined(None)
     queries, keys, values = (jnp.moveaxis(x, axis, 1).astype(dtype) for x in (q, k, v))
-    keys, values = (jnp.repeat(x, queries.shape[2] // x.shape[2], 2) for x in (keys, values))
-    (output,) = _ATTENTION.bind(queries, keys, values, standard=standard)
+    limit = limits.limit_of(hidden, standard, queries, keys)
+    operands = _axis.vary_alike(queries, keys, values, *([] if limit is None else [limit.array]))
+    output, _ = primitives.ATTENTION.bind(*operands, standard=of_kernel)
+    if limit is not None:
+        output = limits.completed(output, values, hidden, limit)
     return jnp.moveaxis(output, 1, axis).astype(q.dtype)
 
 
 def _dtype_of_kernel(q: jax.Array) -> str | None:
-    """The kernel takes 16 bits. Mixed precision in float16 scales each product, which it cannot do."""
-    if q.dtype in (jnp.bfloat16, jnp.float16) and products_in.value != "float16":
-        return q.dtype.name
-    is_rounded = products_in.value == "bfloat16" and jax.config.jax_default_matmul_precision is None
+    """Mixed precision in float16 scales each product, which the kernel cannot do; bfloat16 needs no scales."""
+    if q.dtype in (jnp.bfloat16, jnp.float16):
+        return "bfloat16" if products_in.value == "float16" else q.dtype.name
+    is_rounded = products_in.value is not None and jax.config.jax_default_matmul_precision is None
     return "bfloat16" if q.dtype == jnp.float32 and is_rounded else None
 
 
-def _fit(q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Standard) -> bool:
-    """Whether the operands have the kernel's types, and no compiler will split them."""
+def _misfit(
+    q: jax.Array, k: jax.Array, v: jax.Array, axis: int, standard: Standard, mask: jax.Array | None
+) -> str | None:
+    """Why the kernel does not take operands of these types, if it does not."""
     if q.ndim != 4 or k.ndim != 4 or any(map(jax.export.is_symbolic_dim, (*q.shape, *k.shape))) or not q.size:
-        return False
-    if any(compatibility.varying_axes(jax.typeof(x)) for x in (q, k, v)):  # which it loses before JAX 0.12
-        return False
-    mesh, heads = jax.typeof(q).sharding.mesh, 2 if axis == -3 else 1
-    return (
-        all(size == 1 or name in mesh.manual_axes for name, size in mesh.shape.items())
-        and q.dtype == k.dtype == v.dtype
-        and k.shape == v.shape
-        and len(q) == len(k)
-        and q.shape[heads] % k.shape[heads] == 0
-        and min(q.shape[axis], k.shape[axis]) >= _SHORTEST
-        and (q.shape[axis] == k.shape[axis] or not standard.causal)
-    )
-
-
-# The two ways.
-
-
-def _kernel(q: jax.Array, k: jax.Array, v: jax.Array, *, standard: Standard) -> jax.Array:
-    operands = (lax.collapse(x, 0, x.ndim - 3) for x in (q, k, v))
-    options: dict[str, Any] = {"scale": standard.scale, "is_causal": standard.causal, "implementation": "cudnn"}
-    return jax.nn.dot_product_attention(*operands, **options).reshape(q.shape)
-
-
-def formula(standard: Standard, q: jax.Array, k: jax.Array, v: jax.Array, positions: jax.Array | None) -> jax.Array:
-    """The standard formula for `operation.attend` with `axis=-3`; scores and their softmax are float32."""
-    scores = standard.scale * jnp.einsum("...tnd,...snd->...nts", q, k, preferred_element_type=jnp.float32)
-    if standard.causal:
-        positions = jnp.arange(q.shape[-3]) if positions is None else positions
-        is_seen = positions[:, None] >= jnp.arange(k.shape[-3])[None]
-        scores = jnp.where(lax.expand_dims(is_seen, range(scores.ndim - 2)), scores, -jnp.inf)
-    return jnp.einsum("...nts,...snd->...tnd", jax.nn.softmax(scores).astype(v.dtype), v).astype(q.dtype)
-
-
-def _in_blocks(q: jax.Array, k: jax.Array, v: jax.Array, *, standard: Standard) -> jax.Array:
-    return blocks.attended(functools.partial(formula, standard), q, k, v, (), -3)
+        return "takes arrays with four axes of fixed lengths"
+    heads, queries, keys = 2 if axis == -3 else 1, q.shape[axis], k.shape[axis]
+    if not q.dtype == k.dtype == v.dtype or k.shape != v.shape or len(q) != len(k) or q.shape[heads] % k.shape[heads]:
+        return "takes queries, keys and values of one dtype and of matching shapes"
+    if min(queries, keys) < _SHORTEST:
+        return f"is used from {_SHORTEST} tokens"
+    if standard.causal and queries != keys:
+        return "is causal only with as many keys as queries"
+    if mask is not None and mask.shape[2:] != (queries, keys):
+        return "takes only masks with an entry for each query and key. For padding, give key_value_seq_lengths"
+    if any(jax.typeof(x).sharding.spec[dim] for x in (q, k, v) for dim in (axis, -1)):
+        return "can be split over an explicit axis only by examples and heads"
+    return None
 
 
 # The probe.
 
 
+def _case(q: jax.Array, k: jax.Array, axis: int, standard: Standard, hidden: limits.Hidden, dtype: str) -> _Case:
+    heads = 2 if axis == -3 else 1
+    has_lengths = hidden.query_lengths is not None or hidden.key_lengths is not None
+    mask = None
+    if hidden.mask is not None:
+        mask = (len(hidden.mask) > 1 or hidden.key_lengths is not None, hidden.mask.shape[1] > 1)
+    sizes = q.shape[axis], k.shape[axis], q.shape[-1]
+    return _Case(standard, dtype, *sizes, q.shape[heads] > k.shape[heads], mask, has_lengths and mask is None)
+
+
 @functools.cache
-def _agrees(standard: Standard, dtype: str, queries: int, keys: int, size: int) -> bool:
-    """Whether the kernel gives the plain output and gradients for two heads of these lengths; says why if not."""
+def _agrees(case: _Case) -> bool:
+    """Whether the kernels give the plain results and gradients for two heads of keys; says why if not."""
     with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
-        probe = thread.submit(_deviation, standard, dtype, queries, keys, size)
+        probe = thread.submit(_deviation, case)
     if error := probe.exception():  # of any type: it may come from JAX, XLA or cuDNN
         reason = "is not available: " + str(error).partition("\n")[0].rstrip(".")
-    elif probe.result() <= _TOLERANCE * float(jnp.finfo(dtype).eps):
+    elif probe.result() <= _TOLERANCE * float(jnp.finfo(case.dtype).eps):
         return True
     else:
         reason = f"is off by {probe.result():.1%}"
-    messages.note(f"attention over {queries} tokens in {dtype} is computed in plain JAX, since cuDNN's kernel {reason}")
+    messages.note(
+        f"attention over {case.queries} tokens in {case.dtype} is computed in plain JAX, since cuDNN's kernel {reason}"
+    )
     return False
 
 
-def _deviation(standard: Standard, dtype: str, queries: int, keys: int, size: int) -> float:
-    """The largest relative error among the kernel's output and its three gradients, by the Euclidean norm."""
-    for primitive in (_ATTENTION, _GRADIENT):  # here, so that a version of JAX without this only fails the probe
-        compatibility.lower_with_devices(primitive)
-    draw = np.random.default_rng(0)
-    q, k, v, cotangent = (draw.normal(size=(1, length, 2, size)) for length in (queries, keys, keys, queries))
-    q /= max(abs(standard.scale) * size**0.5, 1)  # so that the softmax does not pick one key
-    given = [x.astype(jnp.dtype(dtype)) for x in (q, k, v, cotangent)]
+def _deviation(case: _Case) -> float:
+    """The largest relative error among the output, the log-sum-exp and the three gradients, by the Euclidean norm."""
+    primitives.prepare_lowering()
+    floats, limit = _drawn(case)
 
-    def results(way: Callable, *operands: jax.Array) -> list[jax.Array]:
-        both = _output(way, *operands[:3], standard=standard) + _gradient(way, *operands, standard=standard)
-        return [x.astype(jnp.float32) for x in both]
+    def results(forward: Callable, backward: Callable, floats: list[jax.Array], limit: list[jax.Array]) -> list:
+        *qkv, cotangent = floats
+        residuals = forward(*qkv, *limit, standard=case.standard)
+        gradients = backward(*qkv, *residuals, cotangent, *limit, standard=case.standard)
+        return [x.astype(jnp.float32) for x in (*residuals, *gradients)]
 
-    found = jax.device_get(jax.jit(functools.partial(results, _kernel))(*given))
+    fused = jax.jit(functools.partial(results, primitives.forward, primitives.backward))
+    plain = jax.jit(functools.partial(results, in_blocks, primitives.plain_gradient))
+    found = jax.device_get(fused(floats, limit))
     with jax.default_matmul_precision("highest"):
-        right = jax.device_get(jax.jit(functools.partial(results, _in_blocks))(*(x.astype(np.float32) for x in given)))
+        right = jax.device_get(plain([x.astype(np.float32) for x in floats], limit))
     return float(np.max([np.linalg.norm(x - y) / np.linalg.norm(y) for x, y in zip(found, right, strict=True)]))
 
 
-# The primitives.
-
-
-def _output(way: Callable, *qkv: jax.Array, standard: Standard) -> list[jax.Array]:
-    return [way(*qkv, standard=standard)]
-
-
-def _tangent(way: Callable, *operands: jax.Array, standard: Standard) -> list[jax.Array]:
-    return [jax.jvp(functools.partial(way, standard=standard), operands[:3], operands[3:])[1]]
-
-
-def _gradient(way: Callable, *operands: jax.Array, standard: Standard) -> list[jax.Array]:
-    *qkv, cotangent = operands
-    return list(jax.vjp(functools.partial(way, standard=standard), *qkv)[1](cotangent))
-
-
-def _primitive(name: str, function: Callable, *, operands: int, results: int, is_fused: bool) -> Primitive:
-    """Makes the primitive of `function(way, *operands)`, whose results have the types of its first operands."""
-    primitive, plain = Primitive(name), functools.partial(function, _in_blocks)
-    primitive.multiple_results = True
-
-    def batch(arrays: tuple, axes: tuple, *, standard: Standard) -> tuple[list, list[int]]:
-        pairs = list(zip(arrays, axes, strict=True))
-        size = next(x.shape[axis] for x, axis in pairs if axis is not None)
-        stacks = [lax.broadcast(x, [size]) if axis is None else jnp.moveaxis(x, axis, 0) for x, axis in pairs]
-        return primitive.bind(*stacks, standard=standard), [0] * results
-
-    def jvp(primals: tuple, tangents: tuple, *, standard: Standard) -> tuple[list, list]:
-        filled = list(map(ad.instantiate_zeros, tangents))
-        return jax.jvp(functools.partial(plain, standard=standard), list(primals), filled)
-
-    def on_cuda(context: Any, *arrays: Any, standard: Standard) -> Any:
-        may_run_elsewhere = context.module_context.lowering_parameters.for_export
-        way = plain if may_run_elsewhere else functools.partial(function, _kernel)
-        return mlir.lower_fun(way)(context, *arrays, standard=standard)
-
-    primitive.def_impl(plain)
-    primitive.def_abstract_eval(lambda *avals, standard: [x.update(weak_type=False) for x in avals[:results]])
-    batching.primitive_batchers[primitive], ad.primitive_jvps[primitive] = batch, jvp
-    mlir.register_lowering(primitive, mlir.lower_fun(plain))
-    if is_fused:
-        mlir.register_lowering(primitive, on_cuda, platform="cuda")
-    operations.declare(primitive, operations.Row(axes=by_letters("b.n. " * (operands + results)), plain=plain))
-    return primitive
-
-
-def _with_tangent(qkv: tuple, tangents: tuple, *, standard: Standard) -> tuple[list, list]:
-    filled = map(ad.instantiate_zeros, tangents)
-    return _ATTENTION.bind(*qkv, standard=standard), _TANGENT.bind(*qkv, *filled, standard=standard)
-
-
-def _transposed(cotangents: list, *operands: Any, standard: Standard) -> list:
-    gradients = _GRADIENT.bind(*operands[:3], ad.instantiate_zeros(cotangents[0]), standard=standard)
-    pairs = zip(operands[3:], gradients, strict=True)
-    return [None] * 3 + [gradient if ad.is_undefined_primal(x) else None for x, gradient in pairs]
-
-
-_ATTENTION = _primitive("jfed_attention", _output, operands=3, results=1, is_fused=True)
-_TANGENT = _primitive("jfed_attention_tangent", _tangent, operands=6, results=1, is_fused=False)
-_GRADIENT = _primitive("jfed_attention_gradient", _gradient, operands=4, results=3, is_fused=True)
-ad.primitive_jvps[_ATTENTION] = _with_tangent
-ad.primitive_transposes[_TANGENT] = _transposed
+def _drawn(case: _Case) -> tuple[list[np.ndarray], list[np.ndarray]]:
+    """Random queries, keys, values and a cotangent; and a limit, if the case has one."""
+    draw = np.random.default_rng(0)
+    examples, heads = 2 if case.mask or case.has_lengths else 1, 4 if case.is_grouped else 2
+    q, cotangent = draw.normal(size=(2, examples, case.queries, heads, case.size))
+    k, v = draw.normal(size=(2, examples, case.keys, 2, case.size))
+    q /= max(abs(case.standard.scale) * case.size**0.5, 1)  # so that the softmax does not pick one key
+    floats = [x.astype(jnp.dtype(case.dtype)) for x in (q, k, v, cotangent)]
+    if case.has_lengths:
+        lengths = [[case.queries, case.keys], [case.queries // 2, case.keys // 2]]
+        return floats, [np.array(lengths, np.int32)[:, None, None]]
+    if case.mask is None:
+        return floats, []
+    by_example, by_head = case.mask
+    shape = examples if by_example else 1, case.queries, heads if by_head else 1, case.keys
+    mask = draw.integers(2, size=shape, dtype=bool)
+    mask[..., 0] = True
+    return floats, [mask]

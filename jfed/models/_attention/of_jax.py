@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 
 from jfed._jax import compatibility
-from jfed.models._attention.cudnn import Standard
+from jfed.models._attention.limits import Hidden
 from jfed.models._attention.operation import attend
+from jfed.models._attention.standard import Standard
 
 _is_in_model = jax.make_user_context(default_value=False)  # so that `jax.jit` keeps the two traces apart
 _BY_POSITION = {"is_causal": False, "local_window_size": None, "q_seqlen": None}  # with the values that turn them off
@@ -38,10 +39,25 @@ def _attention(original: Callable, *arrays: Any, **options: Any) -> Any:
     if not _is_in_model.value or not is_known or options.get("return_residual"):
         return original(*arrays, **options)
     q, k, v, bias, mask = arrays
-    extras = bias, mask, options["local_window_size"], options["q_seqlen"], options["kv_seqlen"]
-    is_standard = all(x is None for x in extras) and isinstance(options["scale"], numbers.Real)
-    standard = Standard(float(options["scale"]), bool(options["is_causal"])) if is_standard else None
-    return attend(functools.partial(_formula, original, options), q, k, v, (bias, mask), axis=-3, standard=standard)
+    formula = functools.partial(_formula, original, options)
+    hidden = Hidden(mask, options["q_seqlen"], options["kv_seqlen"])
+    standard = _standard(options) if bias is None else "a bias"
+    return attend(formula, q, k, v, (bias, mask), axis=-3, standard=standard, hidden=hidden)
+
+
+def _standard(options: Mapping[str, Any]) -> Standard | str:
+    """The formula of a call without a bias, or what it has beyond the standard one."""
+    if not isinstance(options["scale"], numbers.Real):
+        return "a scale that is an array"
+    scale, is_causal = float(options["scale"]), bool(options["is_causal"])
+    if options["local_window_size"] is None:
+        return Standard(scale, is_causal)
+    left, right = options["local_window_size"]
+    if not all(isinstance(side, numbers.Integral) and int(side) >= 0 for side in (left, right)):
+        return "a window whose sides are arrays or negative"
+    if right > 0 and not is_causal:
+        return "a window over later tokens"
+    return Standard(scale, causal=True, window=int(left) + 1)
 
 
 def _formula(

@@ -5,8 +5,11 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.export
 
-from jfed import _axis
-from jfed.models._attention import blocks, cudnn
+from jfed import _axis, _machine
+from jfed._jax import programs
+from jfed._programs import _probe
+from jfed.models._attention import blocks, cudnn, limits
+from jfed.models._attention.standard import Standard
 
 
 def attend(
@@ -17,8 +20,10 @@ def attend(
     by_query: Sequence[jax.Array | None] = (),
     *,
     axis: int,
-    standard: cudnn.Standard | None = None,
+    standard: Standard | str,
+    hidden: limits.Hidden = limits.NOTHING,
     saves_memory: bool = False,
+    for_formula: Callable[[jax.Array], jax.Array] = lambda x: x,
 ) -> jax.Array:
     """Computes `formula(q, k, v, None, *by_query)`, without holding the scores of all queries if they are many.
 
@@ -30,17 +35,27 @@ def attend(
       v: the values, likewise.
       by_query: masks and biases, [..., T or 1, keys], or None.
       axis: that of the tokens, -3 or -2.
-      standard: says that the formula is the standard one, which cuDNN may compute.
+      standard: says that the formula is the standard one, which cuDNN may compute; or else, for a note, what it has
+        beyond that, such as "a bias".
+      hidden: the keys that a standard formula hides beyond its causal mask and window.
       saves_memory: whether a CPU takes blocks for lengths at which they cost it time.
+      for_formula: what is done to keys and values unless the kernel takes them, such as repeating shared heads.
 
     Returns:
       The output, with the axes of `q`.
     """
     if any(map(jax.export.is_symbolic_dim, (q.shape[axis], k.shape[axis]))):
-        return formula(q, k, v, None, *by_query)
-    if standard is not None and (fused := cudnn.attended(q, k, v, axis, standard)) is not None:
-        return fused
+        return formula(q, for_formula(k), for_formula(v), None, *by_query)
+    obstacle = None
+    if _machine.host_runs_loops() and not _probe.probing.value and programs.is_compiling():
+        fused = cudnn.attended(q, k, v, axis, standard, hidden)
+        if not isinstance(fused, cudnn.Declined):
+            return fused
+        obstacle = fused.reason
+    k, v = for_formula(k), for_formula(v)
     is_long = blocks.is_long(q.shape[axis], k.shape[axis], saves_memory=saves_memory)
+    if is_long and obstacle is not None:
+        blocks.note(q.shape[axis], obstacle)
     if not is_long or _are_split(q, by_query, axis):
         return formula(q, k, v, None, *by_query)
     return blocks.attended(formula, q, k, v, by_query, axis)

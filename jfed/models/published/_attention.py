@@ -44,19 +44,24 @@ def attend(
             mask = given.present[:, None]
         return _weighted_values(architecture, q, k, v, mask)
 
-    standard, positions = _standard(architecture, q) if cache is None else None, [given.positions[:, :, None]]
+    standard = _standard(architecture, q) if cache is None else "a cache of keys"
+    positions = [given.positions[:, :, None]]
     output = _attention.attend(formula, q, k, v, positions, axis=-3, standard=standard, saves_memory=True)
     return output.reshape(*q.shape[:2], -1), cache
 
 
-def _standard(architecture: Architecture, q: jax.Array) -> _attention.Standard | None:
-    """The formula is standard in a decoder that sees all earlier tokens, and for images, which have no padding."""
-    if architecture.score_cap or architecture.counts_from_pad or jax.export.is_symbolic_dim(q.shape[1]):
-        return None
-    has_window = architecture.window and architecture.window < q.shape[1]
-    if has_window or not (architecture.causal or architecture.side):
-        return None
-    return _attention.Standard(architecture.score_scale or q.shape[-1] ** -0.5, bool(architecture.causal))
+def _standard(architecture: Architecture, q: jax.Array) -> _attention.Standard | str:
+    """The formula is standard in a decoder, and for images, which have no padding; else this says what it has."""
+    if architecture.score_cap:
+        return "a soft cap on the scores"
+    if architecture.counts_from_pad or not (architecture.causal or architecture.side):
+        return "an encoder's mask of padding"
+    standard = _attention.Standard(architecture.score_scale or q.shape[-1] ** -0.5, bool(architecture.causal))
+    if jax.export.is_symbolic_dim(q.shape[1]) or not 0 < (architecture.window or 0) < q.shape[1]:
+        return standard
+    if architecture.full_blocks:  # all blocks share one trace
+        return "a window in only some blocks"
+    return standard._replace(window=architecture.window) if architecture.causal else standard
 
 
 def capped(x: jax.Array, cap: float | None) -> jax.Array:

@@ -32,6 +32,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from jfed.core import Tree
 from jfed.models import layers
+from jfed.models._attention.primitives import RESIDUALS
 from jfed.models.published import _attention, _images, _quantised, _sentences
 from jfed.models.published._architecture import ACTIVATIONS, Architecture, Tokens
 from jfed.tree import wide, wide_dtype
@@ -276,7 +277,7 @@ def _checkpointed(*kept: str) -> Callable:
 
 
 _kept = jax.jit(block, static_argnums=0)  # traced once for all blocks
-_with_outputs_kept = _checkpointed(_OUTPUT)
+_with_outputs_kept = _checkpointed(_OUTPUT, RESIDUALS)
 _recomputed = _checkpointed()
 
 

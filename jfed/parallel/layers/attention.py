@@ -32,7 +32,8 @@ from jax import lax
 
 from jfed._axis import permute, shifted, with_gradient
 from jfed.core import Tree
-from jfed.models._attention import Standard, attend, cudnn
+from jfed.models._attention import Standard, attend, blocks
+from jfed.models._attention.standard import formula as standard_formula
 from jfed.parallel.layers.conjugate import exchanged, index, size
 from jfed.parallel.layers.layered import divides
 from jfed.tree import select
@@ -204,13 +205,16 @@ def _check_shapes(where: str, q: jax.Array, k: jax.Array, v: jax.Array) -> None:
 def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: _Layout) -> jax.Array:
     """The attention of arrays [b, t, N, D]. One device computes long sequences as all models do."""
     if size(axis_name) > 1:
+        tokens = q.shape[1] * size(axis_name)
+        if isinstance(tokens, int) and blocks.is_long(tokens, tokens):
+            blocks.note(tokens, "is not used in a ring. To use it, take all_to_all_attention")
         return _in_a_ring(q, k, v, axis_name, layout)
     standard = Standard(q.shape[-1] ** -0.5, causal=True)
 
     def formula(q: jax.Array, k: jax.Array, v: jax.Array, positions: jax.Array | None) -> jax.Array:
         if positions is None:  # the gradient of a ring keeps no scores
             return _in_a_ring(q, k, v, axis_name, layout)
-        return cudnn.formula(standard, q, k, v, positions)
+        return standard_formula(standard, q, k, v, positions)
 
     return attend(formula, q, k, v, axis=-3, standard=standard)
 

@@ -23,6 +23,7 @@ from jax.sharding import PartitionSpec
 from jfed import _validate
 from jfed._training import _labels
 from jfed.core import Tree
+from jfed.models._attention import of_jax
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.attention import ring_attention
 from jfed.parallel.layers.experts import FeedForward
@@ -236,7 +237,7 @@ class _Decoder(NamedTuple):
         qkv = tensor.column_dense(x, kernel, bias, self.axes.tensor, layout=self.layout)
         q, k, v = jnp.moveaxis(qkv.reshape(*qkv.shape[:2], 3, -1, self.width // self.heads), 2, 0)
         if self.axes.sequence is None:
-            out = self.attention(q, k, v)
+            out = of_jax.recognising(self.attention, q, k, v)
         else:
             out = self.sequence_attention(q, k, v, self.axes.sequence)
         out = out.reshape(*qkv.shape[:2], -1)

@@ -106,10 +106,11 @@ def _attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Array:
-    if enable_gqa:
-        key, value = (jnp.repeat(x, query.shape[-3] // x.shape[-3], -3) for x in (key, value))
     scale = query.shape[-1] ** -0.5 if scale is None else scale
     length, random_key = query.shape[-2], call.key() if dropout else None
+
+    def ungrouped(x: Array) -> Array:
+        return jnp.repeat(x, query.shape[-3] // x.shape[-3], -3) if enable_gqa else x
 
     def formula(query: Array, key: Array, value: Array, positions: Array | None, mask: Array | None) -> Array:
         if query.dtype.itemsize < 4:  # as in PyTorch, scores and their softmax have 32 bits
@@ -124,9 +125,11 @@ def _attention(
         return blocks.dropout(random_key, dropout, weights, positions, length) @ value
 
     if random_key is not None and not blocks.can_drop(random_key):
-        return formula(query, key, value, None, mask)
-    standard = Standard(scale, is_causal) if mask is None and random_key is None else None
-    return attend(formula, query, key, value, [mask], axis=-2, standard=standard)
+        return formula(query, ungrouped(key), ungrouped(value), None, mask)
+    standard: Standard | str = Standard(scale, is_causal)
+    if mask is not None or random_key is not None:
+        standard = "dropout" if mask is None else "PyTorch's attn_mask"
+    return attend(formula, query, key, value, [mask], axis=-2, standard=standard, for_formula=ungrouped)
 
 
 def _causal_mask(positions: Array | None, queries: int, keys: int) -> Array:
