@@ -699,8 +699,8 @@ FAULTS = [
     Fault(
         "devices: the kernel's window is a token too long",
         "jfed/models/_attention/of_jax.py",
-        "int(left) + 1",
-        "int(left) + 2",
+        "int(earlier) + 1",
+        "int(earlier) + 2",
         "tests/models/test_attention.py -k what_jax_does",
     ),
     Fault(
@@ -744,6 +744,13 @@ FAULTS = [
         "of_jax.recognising(self.attention, q, k, v)",
         "self.attention(q, k, v)",
         "tests/models/test_attention.py -k layered_transformer",
+    ),
+    Fault(
+        "devices: a dry run probes the kernel",
+        "jfed/models/_attention/blocks.py",
+        " and _hardware.absent.value is None",
+        "",
+        "tests/models/test_attention.py -k dry_run",
     ),
     Fault(
         "devices: patches turn a user's kernel",

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.random import threefry2x32_p
 
-from jfed import _axis, _machine, messages
+from jfed import _axis, _hardware, _machine, messages
 
 _Output = TypeVar("_Output")  # an array with the axes of the queries, or a tree of such
 
@@ -31,9 +31,14 @@ def is_long(queries: int, keys: int, *, saves_memory: bool = False) -> bool:
     return min(queries, keys) >= _LONG_ON_CPU
 
 
+def has_gpu() -> bool:
+    """Whether programs are traced for a GPU that is present; a dry run cannot ask an absent one for its kernels."""
+    return _machine.host_runs_loops() and _hardware.absent.value is None
+
+
 def note(queries: int, reason: str) -> None:
     """Says once for each length and reason why a GPU uses plain JAX; the reason follows "cuDNN's kernel"."""
-    if _machine.host_runs_loops():
+    if has_gpu():
         _note_once(f"attention over {queries} tokens is computed in plain JAX, since cuDNN's kernel {reason}")
 
 

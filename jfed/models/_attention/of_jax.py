@@ -52,12 +52,12 @@ def _standard(options: Mapping[str, Any]) -> Standard | str:
     scale, is_causal = float(options["scale"]), bool(options["is_causal"])
     if options["local_window_size"] is None:
         return Standard(scale, is_causal)
-    left, right = options["local_window_size"]
-    if not all(isinstance(side, numbers.Integral) and int(side) >= 0 for side in (left, right)):
+    earlier, later = options["local_window_size"]
+    if not all(isinstance(side, numbers.Integral) and int(side) >= 0 for side in (earlier, later)):
         return "a window whose sides are arrays or negative"
-    if right > 0 and not is_causal:
+    if later > 0 and not is_causal:
         return "a window over later tokens"
-    return Standard(scale, causal=True, window=int(left) + 1)
+    return Standard(scale, causal=True, window=int(earlier) + 1)
 
 
 def _formula(
