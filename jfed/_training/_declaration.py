@@ -171,6 +171,7 @@ class Declaration:
       round_by: who has written its round. A "wrapper" inherits costs and restrictions; but it may call the round twice
         or not at all, so its guarantee and its secure sum are checked anew. Of an "unknown" one nothing is declared.
       steps: of a method of `parallel`, the optimizer steps in a round, if it takes several.
+      local_round: of the DiLoCo family, the `LocalRound` with the pieces of its round.
       on_mesh: of `parallel.on_mesh`, what it has planned.
       simulates_server: of a strategy, whether one device computes for all workers of a server.
     """
@@ -197,6 +198,7 @@ class Declaration:
     calls: tuple[Call, ...] = ()
     round_by: Literal["jfed", "wrapper", "unknown"] = "jfed"
     steps: int | None = None
+    local_round: Any = None
     on_mesh: Any = None
     simulates_server: bool = False
 

@@ -35,11 +35,14 @@ class _Analysis(NamedTuple):
     sends: list[Sent]  # different operations that send
     places: dict[Any, int]  # their indices in `sends`
     followed: dict[Any, Followed]  # by body and depths of its inputs
+    takes_busiest: bool = False  # whether branches may send differently; that with the busiest device then counts
 
 
-def follow(jaxpr: Jaxpr, trips: int | None) -> tuple[int, list[Sent], list[tuple[int, int]]]:
+def follow(
+    jaxpr: Jaxpr, trips: int | None, *, takes_busiest: bool = False
+) -> tuple[int, list[Sent], list[tuple[int, int]]]:
     """Returns the number of devices, the operations that send, and `Followed.events`, whose indices refer to them."""
-    analysis = _Analysis(trips, devices_of("traced", jaxpr), [], {}, {})
+    analysis = _Analysis(trips, devices_of("traced", jaxpr), [], {}, {}, takes_busiest)
     return analysis.devices, analysis.sends, _program(analysis, jaxpr, (None, ()), [0] * len(jaxpr.invars)).events
 
 
@@ -188,6 +191,8 @@ def _cond(analysis: _Analysis, eqn: JaxprEqn, cond: bodies.Cond, mapped: tuple, 
     branches = [
         _program(analysis, branch.jaxpr, mapped, [max(depth, go) for depth in operands]) for branch in cond.bodies
     ]
+    if analysis.takes_busiest:
+        branches = [max(branches, key=lambda one: np.max(sum(analysis.sends[place].sent for _, place in one.events)))]
     if any(Counter(one.events) != Counter(branches[0].events) for one in branches):
         raise ValueError(
             f"traced(f): branches of a cond or switch send differently ({_jaxpr.source(eqn) or 'unknown line'}); "

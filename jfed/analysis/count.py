@@ -130,7 +130,15 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
     """
     if trips is not None:
         _validate.at_least_one("traced", "trips", trips, "leave it out if no while loop sends")
-    n, sends, events = _rounds.follow(_jaxpr.trace("traced", f, args), trips)
+    return _of_events(*_rounds.follow(_jaxpr.trace("traced", f, args), trips))
+
+
+def _with_busiest_branches(jaxpr: Any) -> Counted:
+    """`traced` for a program whose branches may send differently, as those for the pairs of `gossip_diloco` do."""
+    return _of_events(*_rounds.follow(jaxpr, None, takes_busiest=True))
+
+
+def _of_events(n: int, sends: list[Sent], events: list[tuple[int, int]]) -> Counted:
     by_round: dict[int, list[int]] = {}
     for when, place in events:
         by_round.setdefault(when, []).append(place)

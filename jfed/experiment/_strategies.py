@@ -1,7 +1,7 @@
 """The strategies of training on several devices, as methods that a comparison can name.
 
 Each is written as a user's is; see `declare.strategy`. The workload has made the functions that `all_reduce` and
-`schedule` name.
+`schedule` name. The DiLoCo family is in `_local_strategies`.
 
 FSDP gathers once a step in a pipeline, and between processes on CPUs for a model below 64 MiB; `gather_once` decides
 otherwise.
@@ -22,6 +22,15 @@ from jfed import mesh as meshes
 from jfed._distributed import _processes
 from jfed._training._declaration import Declaration, marked
 from jfed.core import Algorithm, Tree
+from jfed.experiment._local_strategies import (
+    diloco,
+    eager_diloco,
+    gossip_diloco,
+    local_sgd,
+    muloco,
+    sparseloco,
+    streaming_diloco,
+)
 from jfed.parallel.mesh import _choosing
 from jfed.parallel.server.arrivals import simulated
 
@@ -246,162 +255,3 @@ def _sizes(name: str, devices: int, data: int | None, **others: int) -> dict[str
             f"compare({name}): its axes take {needed} devices, and there are {devices}. Give devices={needed}."
         )
     return sizes
-
-
-def _workers_of(mesh: Mesh, tensor: int, model: Any, loss: Callable, batch: Tree) -> Any:
-    """A worker on each device, or on each `tensor` of them."""
-    sizes = _sizes("tensor", mesh.size, None, tensor=tensor)
-    if tensor == 1:
-        return mesh
-    own = jax.tree.map(lambda x: x.update(shape=(len(x) // sizes["data"], *x.shape[1:])), batch)
-    return parallel.islands(meshes.make(tuple(sizes.values()), tuple(sizes)), model=model, batch=own, loss=loss)
-
-
-def _nesterov(rate: float, momentum: float) -> _Optimizer:
-    return optax.sgd(rate, momentum=momentum, nesterov=True)
-
-
-@declare.strategy("Local SGD", paper="Stich 2019, arXiv:1805.09767")
-def local_sgd(
-    loss: Callable, optimizer: _Optimizer, mesh: Mesh, local_steps: int, uplink: Any = None, all_reduce: Any = None
-) -> Algorithm:
-    """Each device trains alone for a round, and all then take the mean of their models."""
-    return parallel.local_sgd(
-        loss, optimizer, workers=mesh, steps=local_steps, all_reduce=all_reduce or _RING, uplink=uplink
-    )
-
-
-@declare.strategy("DiLoCo", paper="Douillard et al. 2023, arXiv:2311.08105")
-def diloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    model: Any,
-    mesh: Mesh,
-    batch: Tree,
-    local_steps: int,
-    outer_rate: float = 0.7,
-    outer_momentum: float = 0.9,
-    tensor: int = 1,
-    uplink: Any = None,
-    all_reduce: Any = None,
-) -> Algorithm:
-    """Each worker trains alone for a round, and an outer optimizer then steps by their mean change."""
-    return parallel.diloco(
-        loss,
-        inner=optimizer,
-        outer=_nesterov(outer_rate, outer_momentum),
-        workers=_workers_of(mesh, tensor, model, loss, batch),
-        steps=local_steps,
-        all_reduce=all_reduce or _RING,
-        uplink=uplink,
-    )
-
-
-@declare.strategy("MuLoCo", paper="Therien et al. 2025, arXiv:2505.23725", usual={"optimizer": "muon"})
-def muloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    model: Any,
-    mesh: Mesh,
-    batch: Tree,
-    local_steps: int,
-    outer_rate: float = 0.7,
-    outer_momentum: float = 0.9,
-    tensor: int = 1,
-    uplink: Any = None,
-    all_reduce: Any = None,
-) -> Algorithm:
-    """DiLoCo whose workers step by Muon, whichever optimizer the other strategies have."""
-    outer: dict[str, Any] = {"outer_rate": outer_rate, "outer_momentum": outer_momentum}
-    options: dict[str, Any] = {"tensor": tensor, "uplink": uplink, "all_reduce": all_reduce}
-    return diloco(loss, optimizer, model, mesh, batch, local_steps, **outer, **options)
-
-
-@declare.strategy("Streaming DiLoCo", paper="Douillard et al. 2025, arXiv:2501.18512")
-def streaming_diloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    model: Any,
-    mesh: Mesh,
-    batch: Tree,
-    local_steps: int,
-    fragments: int = 2,
-    delay: int = 0,
-    mixing: float | None = None,
-    outer_rate: float = 0.7,
-    outer_momentum: float = 0.9,
-    tensor: int = 1,
-    uplink: Any = None,
-    all_reduce: Any = None,
-) -> Algorithm:
-    """DiLoCo that synchronises one fragment of the model at a time, which may travel for `delay` steps."""
-    return parallel.streaming_diloco(
-        loss,
-        inner=optimizer,
-        outer=_nesterov(outer_rate, outer_momentum),
-        workers=_workers_of(mesh, tensor, model, loss, batch),
-        steps=local_steps,
-        fragments=fragments,
-        delay=delay,
-        mixing=mixing,
-        all_reduce=all_reduce or _RING,
-        uplink=uplink,
-    )
-
-
-@declare.strategy("Eager DiLoCo", paper="Kale et al. 2025, arXiv:2502.12996")
-def eager_diloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    model: Any,
-    mesh: Mesh,
-    batch: Tree,
-    local_steps: int,
-    outer_rate: float = 0.7,
-    outer_momentum: float = 0.9,
-    tensor: int = 1,
-    uplink: Any = None,
-    all_reduce: Any = None,
-) -> Algorithm:
-    """DiLoCo whose changes travel during the next round."""
-    return parallel.eager_diloco(
-        loss,
-        inner=optimizer,
-        outer=_nesterov(outer_rate, outer_momentum),
-        workers=_workers_of(mesh, tensor, model, loss, batch),
-        steps=local_steps,
-        all_reduce=all_reduce or _RING,
-        uplink=uplink,
-    )
-
-
-@declare.strategy("DiLoCo by gossip")
-def gossip_diloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    model: Any,
-    mesh: Mesh,
-    batch: Tree,
-    local_steps: int,
-    outer_rate: float = 0.7,
-    outer_momentum: float = 0.9,
-    tensor: int = 1,
-) -> Algorithm:
-    """DiLoCo in which each worker takes the mean with one random partner."""
-    outer, workers = _nesterov(outer_rate, outer_momentum), _workers_of(mesh, tensor, model, loss, batch)
-    return parallel.gossip_diloco(loss, inner=optimizer, outer=outer, workers=workers, steps=local_steps)
-
-
-@declare.strategy("SparseLoCo", paper="Sarfi et al. 2025, arXiv:2508.15706")
-def sparseloco(
-    loss: Callable,
-    optimizer: _Optimizer,
-    mesh: Mesh,
-    local_steps: int,
-    fraction: float = 1 / 32,
-    error_decay: float = 0.95,
-    outer_rate: float = 1.0,
-) -> Algorithm:
-    """DiLoCo whose workers send the largest changes in 2 bits, and remember the rest."""
-    options = {"fraction": fraction, "decay": error_decay, "outer_rate": outer_rate}
-    return parallel.sparseloco(loss, inner=optimizer, workers=mesh, steps=local_steps, **options)

@@ -188,7 +188,8 @@ def record(
     spending = Spending(algorithm, sampler, population, params)
     counts: dict[str, Any] = {"ledger": ledger.empty(population.size.shape[0]), **spending.saved}
     with _doubts.kept(run.folder, writer=run.writer):
-        start, state, counts, between = _beginning.begun(run, algorithm, params, key, counts, client_state)
+        within = streaming.within_round if isinstance(streaming, Stepwise) else None
+        start, state, counts, between = _beginning.begun(run, algorithm, params, key, counts, client_state, within)
     sent, spending.saved = counts.pop("ledger"), counts
     if sent_once is not None and not (start or between):
         sent = ledger.add(sent, sent_once)
@@ -219,6 +220,7 @@ def record(
     write_log = None
     if isinstance(streaming, Stepwise):
         place = Place(between["round"], between["call"], between["loss"]) if between else Place(start)
+        place = streaming.resumed(place, state)
         log = StepLog(run, streaming.steps_at(place))
         runs = functools.partial(streaming.moments, log=log, place=place)
         write_log = log.write

@@ -17,7 +17,7 @@ def in_microbatches(loss: Callable, count: int) -> Callable:
 
     def of_real_fn(params: Tree, batch: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> Tree:
         size = len(jax.tree.leaves(batch)[0])
-        parts = next(n for n in range(min(count, size), size + 1) if size % n == 0)
+        parts = dividing(count, size)
         batches, masks = jax.tree.map(lambda x: x.reshape(parts, -1, *x.shape[1:]), (batch, real))
 
         @jax.checkpoint
@@ -34,3 +34,8 @@ def in_microbatches(loss: Callable, count: int) -> Callable:
     if count == 1:
         return loss
     return _marks.carry(loss, of_real_fn if _validate.takes(loss, "real") else loss_fn, "independent")
+
+
+def dividing(count: int, size: int) -> int:
+    """The microbatches of so many examples: `count`, or the next larger number that divides them."""
+    return next(n for n in range(min(count, size), size + 1) if size % n == 0)

@@ -86,6 +86,35 @@ def test_every_strategy_has_a_row(name, capsys):
 
 
 @pytest.mark.parametrize(
+    ("values", "share", "sent"),
+    cases(
+        further=[
+            ("workers=2,fsdp=true", 1 / 2, 3 / 2 + 1 / 2 / 4),
+            ("workers=2", 1, 1 + 1 / 4),
+            ("workers=8", 2, 3 / 2 / 4),
+        ]
+    ),
+)
+def test_the_row_of_diloco_has_the_workers_of_a_device_and_their_messages(values, share, sent, capsys):
+    """A device holds a share of a worker's model and Adam's state, and of the global model and its momentum."""
+    Path("config.json").write_text(json.dumps(LLAMA | {"hidden_size": 1024, "intermediate_size": 1024}))
+    run.compare({"it": f"diloco:{values}"}, "config.json", "tokens.npy", dry_run="a100", **OPTIONS | {"local_steps": 4})
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if " yes " in line]
+    loading, training, *_, found = (float(x) * UNITS[unit] for x, unit in re.findall(r"([\d.]+) ([kMGT]?B)", line))
+    weights = 4 * (14 * 1024**2 + 2 * 128 * 1024)
+    held = weights * (3 * share + 2 * min(share, 1))
+    assert held <= training <= 2.5 * held and found == pytest.approx(sent * weights, rel=0.05)
+    assert 0.99 * (held - share * weights) <= loading - min(share, 1) * weights <= 1.01 * held
+
+
+@pytest.mark.slow
+def test_the_row_of_gossip_has_the_bytes_for_one_partner(capsys):
+    run.compare(["gossip_diloco"], "config.json", "tokens.npy", dry_run="a100", **OPTIONS)
+    weights = tree.nbytes(jax.eval_shape(models.from_config(LLAMA).init, jax.random.key(0)))
+    assert sizes_in(capsys.readouterr().out, "gossip_diloco")[-1] == pytest.approx(weights, rel=0.01)
+
+
+@pytest.mark.parametrize(
     ("method", "value", "words"), [("fsdp", "a1000", "Give one of t4, a100_40gb"), ("fedavg", True, "fedavg is none")]
 )
 def test_what_it_cannot_count_is_refused(method, value, words):
@@ -164,9 +193,9 @@ def test_a_column_that_no_run_will_have_is_refused_before_training():
     assert not Path("run").exists()
 
 
-@pytest.mark.parametrize("name", cases("ring", further=["fsdp", "diloco", "asynchronous"]))
+@pytest.mark.parametrize("name", cases("ring", further=["fsdp", "diloco", "diloco:workers=1", "asynchronous"]))
 def test_a_column_that_a_run_has_is_not_refused(name):
-    result = run.compare([name], "config.json", "tokens.npy", **OPTIONS | {"devices": 2, "length": 4})
+    result = run.compare({"it": name}, "config.json", "tokens.npy", **OPTIONS | {"devices": 2, "length": 4})
     declared = _OnDevices.columns(None)
-    assert set(result[name]) - declared <= {"loss", "accuracy", "perplexity"}
-    assert name not in ("ring", "fsdp") or declared <= set(result[name])
+    assert set(result["it"]) - declared <= {"loss", "accuracy", "perplexity"}
+    assert name == "asynchronous" or declared <= set(result["it"])

@@ -12,7 +12,8 @@ import optax
 import pytest
 from helpers.cases import cases
 
-from jfed import checkpoint, experiment, messages, models, report, run
+from jfed import checkpoint, declare, experiment, messages, models, parallel, report, run
+from jfed.experiment._workloads.distributed import local_steps
 from jfed.experiment._workloads.text import workload
 from jfed.experiment.training import _saver, _step_log
 
@@ -56,7 +57,11 @@ def results_in(out):
     ("method", "step"),
     cases(
         ("ring", 16),
-        further=[("ring", 12), ("fsdp", 2), ("single", 4), ("mesh:pipe=2", 16), ("zero2", 14), ("tensor", 11)],
+        further=[
+            *[("ring", 12), ("fsdp", 2), ("single", 4), ("mesh:pipe=2", 16), ("zero2", 14), ("tensor", 11)],
+            *[("diloco", 12), ("diloco", 4), ("diloco:workers=1,pipe=2", 1), ("eager_diloco:workers=4", 16)],
+            ("streaming_diloco:workers=1,fsdp=true,delay=1", 13),  # with a fragment in flight
+        ],
     ),
 )
 def test_a_run_stops_within_two_steps_of_sigterm_and_resumes_to_the_same_bits(method, step, monkeypatch):
@@ -67,7 +72,9 @@ def test_a_run_stops_within_two_steps_of_sigterm_and_resumes_to_the_same_bits(me
     assert [path.name for path in Path("run/it/checkpoints").iterdir()] == ["step_00000004"]
 
 
-@pytest.mark.parametrize("method", cases("ring", further=["fsdp", "diloco"]))
+@pytest.mark.parametrize(
+    "method", cases("ring", further=["fsdp", "diloco", "streaming_diloco:delay=2", "diloco:workers=1"])
+)
 def test_single_steps_train_as_whole_rounds_do(method, monkeypatch):
     """The model has dropout, so the keys of the steps matter."""
     found = compared(method)["it"]
@@ -75,6 +82,42 @@ def test_single_steps_train_as_whole_rounds_do(method, monkeypatch):
     expected = compared(method, out="rounds")["it"]
     for column in ("loss", "train_loss", "trained_tokens"):
         np.testing.assert_allclose(found[column], expected[column], rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_workers_go_on_in_the_middle_of_a_round_on_other_axes(monkeypatch):
+    assert stopped_at(12, monkeypatch, method="diloco:workers=2,tensor=2", devices=4) == 13
+    found = compared("diloco:workers=2,fsdp=true", devices=4, resume=True, accept_changes=True)["it"]
+    np.testing.assert_allclose(found["loss"], compared("diloco", out="unbroken")["it"]["loss"], rtol=1e-4)
+
+
+@declare.strategy("Two outer steps a round")
+def twice(loss, optimizer, mesh):
+    return parallel.diloco(loss, inner=optimizer, workers=mesh, steps=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("step", "rounds"), [(4, 3), (2, 1)])
+def test_a_checkpoint_of_whole_rounds_of_diloco_goes_on_step_by_step(step, rounds, monkeypatch):
+    """Earlier versions wrote such checkpoints. The second run is shortened to end at its checkpoint."""
+    values = {"method": twice, "local_steps": 4, "every": 3}
+    with monkeypatch.context() as patched:
+        patched.setattr(local_steps, "local_round_of", lambda step, steps: None)
+        assert stopped_at(step, monkeypatch, **values, rounds=3) == step + 2
+    found = compared(**values, rounds=rounds, resume=True)["it"]
+    expected = compared(**values, rounds=rounds, out="unbroken")["it"]
+    for column in ("loss", "train_loss"):
+        np.testing.assert_allclose(found[column], expected[column], rtol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [5, 6])
+def test_a_run_with_two_outer_steps_a_round_resumes_at_and_after_the_first(step, monkeypatch):
+    values = {"method": twice, "local_steps": 4}
+    assert stopped_at(step, monkeypatch, **values) == step + 1
+    compared(**values, resume=True)
+    compared(**values, out="unbroken")
+    assert results_in("run") == results_in("unbroken")
 
 
 def damage(folder):
@@ -121,17 +164,20 @@ def test_the_log_has_each_step_and_a_row_the_mean_of_its_last_round_its_rate_and
     assert 0 < curves["mfu"][0, -1] < 1 and "mfu" in report.read_comparison("run").table(columns=["mfu"]).lower()
 
 
-@pytest.mark.parametrize("method", cases(further=["diloco", "ring"]))
-def test_a_run_takes_no_step_beyond_those_asked_for(method):
+@pytest.mark.parametrize(("method", "workers"), cases(further=[("diloco", 1), ("ring", 1), ("diloco:workers=4", 4)]))
+def test_a_run_takes_no_step_beyond_those_asked_for(method, workers):
     steps = []
 
     def counting(learning_rate):
-        counted = optax.stateless(lambda updates, params: jax.debug.callback(lambda: steps.append(1)) or updates)
-        return optax.chain(counted, optax.sgd(learning_rate))
+        def counted(updates, params):
+            jax.debug.callback(steps.append, jax.tree.leaves(updates)[0])  # once for each worker of a device
+            return updates
+
+        return optax.chain(optax.stateless(counted), optax.sgd(learning_rate))
 
     curves = compared(method, devices=1, optimizer=counting, rounds=1)["it"]
     jax.effects_barrier()
-    assert len(steps) == 5 and curves["step_seconds"][0, -1] > 0 and curves["device_bytes"][0, -1] > 0
+    assert len(steps) == 5 * workers and curves["step_seconds"][0, -1] > 0 and curves["device_bytes"][0, -1] > 0
 
 
 def loss_of(model, params, tokens):

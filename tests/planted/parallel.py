@@ -223,8 +223,8 @@ FAULTS = [
     Fault(
         "own model: all microbatches draw the same dropout",
         "jfed/parallel/_traced/step.py",
-        "jax.random.fold_in(key, microbatch)",
-        "jax.random.fold_in(key, 0)",
+        "batch], _key_of(key, microbatch)",
+        "batch], _key_of(key, 0)",
         "tests/parallel/test_any_model.py -k interleaved",
     ),
     Fault(

@@ -1,5 +1,6 @@
 """Makes the state with which a recorded run begins or resumes, without holding the states of clients twice."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -40,7 +41,13 @@ BETWEEN = {"row": 0, "round": 0, "call": 0, "loss": np.zeros((), np.float32), "s
 
 
 def begun(
-    run: report.Run, algorithm: Algorithm, params: Tree, key: jax.Array, counts: dict, client_state: str
+    run: report.Run,
+    algorithm: Algorithm,
+    params: Tree,
+    key: jax.Array,
+    counts: dict,
+    client_state: str,
+    within_round: Callable[[Tree], Tree] | None = None,
 ) -> Beginning:
     """Finds where a run begins.
 
@@ -51,6 +58,7 @@ def begun(
       key: the run's key.
       counts: what the host counts for each client, such as the ledger, before the first round.
       client_state: as in `record`.
+      within_round: `Stepwise.within_round`, if the run takes its steps one by one.
 
     Returns:
       The first state, or that of the last checkpoint.
@@ -64,11 +72,14 @@ def begun(
     like = {"state": jax.tree.map(_without_values, state), "key": key} | counts
     del state
     if is_between:
+        midround = {"state": within_round(like["state"]) if within_round else None}
+        if midround["state"] is not None and _processes.by_first("checkpoints", lambda: _holds(run, midround)):
+            like |= midround
         _, saved = checkpoint.restore(run.checkpoints / steps.BETWEEN, like | {"between": BETWEEN})
         start = saved["between"]["row"]
         if _processes.by_first("checkpoints", lambda: _removed_if_outdated(run, saved["between"])):
             del saved
-            return begun(run, algorithm, params, key, counts, client_state)
+            return begun(run, algorithm, params, key, counts, client_state, within_round)
     else:
         start, saved = checkpoint.restore(run.checkpoints, like)
     if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
@@ -88,6 +99,14 @@ def _has_checkpoint_between(run: report.Run) -> bool:
         messages.note(f"{run.folder} has a damaged checkpoint, so it trains the steps until {listed[-1]} again")
         steps.remove(folder, listed[-1])
     return False
+
+
+def _holds(run: report.Run, like: Tree) -> bool:
+    """Whether the last checkpoint between two rows has an array for each path of this tree."""
+    folder = run.checkpoints / steps.BETWEEN
+    stored = {entry["path"] for entry in steps.manifest(folder, steps.listed(folder)[0][-1])["leaves"]}
+    unpacked = tree.map_packed(lambda node: node.shapes(), like)
+    return stored >= {jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(unpacked)}
 
 
 def _removed_if_outdated(run: report.Run, between: dict[str, Any]) -> bool:

@@ -68,6 +68,14 @@ class Stepwise:
         """The optimizer steps that a run has completed."""
         return (place.round * self._calls + place.call) * self._steps
 
+    def within_round(self, state: Tree) -> Tree:
+        """The types of the state between two calls, if they are not those of this one, which a round begins with."""
+        return None
+
+    def resumed(self, stored: Place, state: Tree) -> Place:
+        """Where a run goes on, from what its checkpoint between two rows holds."""
+        return stored
+
     def moments(
         self,
         sampler: Sampler,
@@ -115,10 +123,14 @@ class Stepwise:
             done, call = divmod(number + 1, self._calls)
             if call or (done % every and done < rounds):
                 shown = {} if log.loss is None else {"train_loss": log.loss}
-                yield Between(Place(done, call, total), (number + 1) * self._steps, state, shown)
+                yield Between(self._stored(Place(done, call, total)), (number + 1) * self._steps, state, shown)
                 continue
             yield Moment(done, state, self._metrics(total, done - start, clock.rates(self._tokens)))
             start = done
+
+    def _stored(self, place: Place) -> Place:
+        """A place as checkpoints hold it."""
+        return place
 
     def _metrics(self, total: jax.Array, rounds: int, rates: dict[str, float]) -> dict[str, Any]:
         tokens = np.full(rounds, float(self._calls * self._tokens))
@@ -150,13 +162,17 @@ class Stepwise:
 
         @functools.lru_cache(1)
         def of_round(t: int) -> np.ndarray:
-            return np.asarray(draw(jax.device_put(np.int32(t), _machine.cpu()))).reshape(self._calls, -1)
+            return self._in_calls(np.asarray(draw(jax.device_put(np.int32(t), _machine.cpu()))))
 
         def batch_of(number: int) -> Tree:
             t, call = divmod(number, self._calls)
             return jax.tree.map(lambda x: x.astype(np.int32), read(of_round(t)[call]))
 
         return batch_of
+
+    def _in_calls(self, rows: np.ndarray) -> np.ndarray:
+        """The rows of a round's batch, [m, rows of a call]."""
+        return rows.reshape(self._calls, -1)
 
 
 class _Clock:

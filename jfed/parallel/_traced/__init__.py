@@ -14,6 +14,7 @@ optimizer       a step of any optax optimizer on that state; `ravels` prepares i
 executor        runs a schedule with stages that differ
 plan, training  put these together
 traffic, waste  what a plan sends, and the warnings of a bad one; `explaining` shows all
+workers         the steps of DiLoCo's workers, each of which has a mesh
 specs           the tensor splits alone, for clients and workers
 
 The plan comes from the traced loss of a microbatch, with its calls and checkpoints opened, and treats each layer of a

@@ -1,7 +1,8 @@
 """Evaluates a model where its weights lie: the program of the metrics is split as that of the loss is.
 
 A batch has the size of a microbatch, so it fits wherever training does. The stages of a pipeline evaluate together, as
-the devices of FSDP do, since a forward pass alone would leave all but one of them idle.
+the devices of FSDP do, since a forward pass alone would leave all but one of them idle. DiLoCo's workers take
+different batches, so that no weight passes between them.
 
 Notation: E examples, B examples in a batch.
 """
@@ -30,6 +31,7 @@ from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import Axis, Split, local_shape
 from jfed.parallel._traced.state import Layout, Place, even_split
 from jfed.parallel._traced.training import Training, shapes_of
+from jfed.parallel._traced.workers import WORKERS
 
 
 class _Weights(NamedTuple):
@@ -56,10 +58,12 @@ class Evaluator:
         """The means over the first `count` of some examples [E, ...]."""
         length = len(jax.tree.leaves(examples)[0])
         size = self._batch_size(length)
-        rows = jnp.arange(-(-length // size) * size).reshape(-1, size)
+        at_once = size * self._mesh.shape.get(WORKERS, 1)
+        rows = jnp.arange(-(-length // at_once) * at_once).reshape(-1, size)
         batches = tree.take(examples, rows), rows < count
         leaves, structure = jax.tree.flatten(shapes_of(jax.eval_shape(lambda: tree.take(batches, jnp.int32(0)))))
         program, names = self._program(tuple(leaves), structure)
+        workers = WORKERS if WORKERS in self._mesh.shape else None
 
         @_cpu.with_kernels
         def of_batch(weights: list, batch: Tree) -> jax.Array:
@@ -68,11 +72,12 @@ class Evaluator:
         def on_each_device(shards: list, batches: Tree) -> jax.Array:
             held = [layout.on_device(one).common for layout, one in zip(self._weights, shards, strict=True)]
             weights = [x for arrays in held for _, x in sorted(arrays.items())]
-            return lax.map(functools.partial(of_batch, weights), batches).sum(0)
+            own = lax.map(functools.partial(of_batch, weights), batches).sum(0)
+            return lax.psum(own, workers) if workers else own
 
         trees = self._params_of(state), _frozen_in(state)
         shards = [layout.packed(one) for layout, one in zip(self._weights, trees, strict=True)]
-        in_specs = [layout.specs() for layout in self._weights], PartitionSpec(None, self._batch_axes or None)
+        in_specs = [layout.specs() for layout in self._weights], PartitionSpec(workers, self._batch_axes or None)
         sums = meshes.shard_map(mesh=self._mesh, in_specs=in_specs, out_specs=PartitionSpec())(on_each_device)
         return {name: total / count for name, (total, count) in zip(names, sums(shards, batches), strict=True)}
 
@@ -117,8 +122,9 @@ def _without_stages(layout: Layout) -> Layout:
     if "pipe" not in sizes:
         return layout
     tensor = sizes.get("tensor", 1)
-    data = layout.mesh.size // tensor
-    mesh = Mesh(layout.mesh.devices.reshape(data, tensor), ("data", "tensor"))
+    data = sizes.get("data", 1) * sizes["pipe"]
+    merged = ({WORKERS: sizes[WORKERS]} if WORKERS in sizes else {}) | {"data": data, "tensor": tensor}
+    mesh = Mesh(layout.mesh.devices.reshape(*merged.values()), tuple(merged))
 
     def shared(first: Place) -> Place:
         place = Place(first.whole().shape, first.dtype, first.tensor)

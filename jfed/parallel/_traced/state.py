@@ -126,29 +126,41 @@ class Layout:
     @functools.cached_property
     def packed(self) -> Callable[[Tree], "Shards"]:
         """The compiled function that packs a tree."""
-        specs = [self._spec_of_runs(i) for i in range(len(self.places))]
-        on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(specs,), out_specs=self.specs())(self._collected)
+        on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(self.even_specs(),), out_specs=self.specs())(
+            self.collected
+        )
 
         def packed_fn(tree: Tree) -> Shards:
-            pairs = zip(jax.tree.leaves(tree), self.firsts, strict=True)
-            leaves = jax.tree.leaves([stacks.cut(x, place.rows) for x, place in pairs])
-            return on_mesh([self._in_runs(i, splits.padded(x, self._padded_shape(i))) for i, x in enumerate(leaves)])
+            return on_mesh(self.even(tree))
 
         return jax.jit(packed_fn, out_shardings=shardings_of(self.specs(), self.mesh))
 
     @functools.cached_property
     def unpacked(self) -> Callable[["Shards"], Tree]:
         """The compiled function that spreads a packed tree."""
-        specs = [self._spec_of_runs(i) for i in range(len(self.places))]
-        on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(self.specs(),), out_specs=specs)(self._dealt)
+        on_mesh = meshes.shard_map(mesh=self.mesh, in_specs=(self.specs(),), out_specs=self.even_specs())(self.dealt)
 
         def unpacked_fn(shards: Shards) -> Tree:
-            padded = [x.reshape(self._padded_shape(i)) for i, x in enumerate(on_mesh(shards))]
-            leaves = [splits.padded(x, place.shape) for x, place in zip(padded, self.places, strict=True)]
-            grouped = jax.tree.structure([stacks.cut(place.whole(), place.rows) for place in self.firsts])
-            return self.structure.unflatten([stacks.cut(x, None) for x in jax.tree.unflatten(grouped, leaves)])
+            return self.from_even(on_mesh(shards))
 
         return jax.jit(unpacked_fn, out_shardings=jax.tree.map(lambda x: x.sharding, self.spread()))
+
+    def even(self, tree: Tree) -> list[jax.Array]:
+        """The leaves of a tree, cut and padded so that `even_specs` can split them."""
+        pairs = zip(jax.tree.leaves(tree), self.firsts, strict=True)
+        leaves = jax.tree.leaves([stacks.cut(x, place.rows) for x, place in pairs])
+        return [self._in_runs(i, splits.padded(x, self._padded_shape(i))) for i, x in enumerate(leaves)]
+
+    def even_specs(self) -> list[PartitionSpec]:
+        """The PartitionSpecs of `even`."""
+        return [self._spec_of_runs(i) for i in range(len(self.places))]
+
+    def from_even(self, even: list[jax.Array]) -> Tree:
+        """The inverse of `even`."""
+        padded = [x.reshape(self._padded_shape(i)) for i, x in enumerate(even)]
+        leaves = [splits.padded(x, place.shape) for x, place in zip(padded, self.places, strict=True)]
+        grouped = jax.tree.structure([stacks.cut(place.whole(), place.rows) for place in self.firsts])
+        return self.structure.unflatten([stacks.cut(x, None) for x in jax.tree.unflatten(grouped, leaves)])
 
     def _size(self, axis: str) -> int:
         return self.mesh.shape.get(axis, 1)
@@ -210,7 +222,7 @@ class Layout:
 
         return Packing([[piece(i) for i in own] for own in self.storage.leaves_of])
 
-    def _collected(self, leaves: list[jax.Array]) -> "Shards":
+    def collected(self, leaves: list[jax.Array]) -> "Shards":
         """Each device sends its pieces of the spread leaves to their owners."""
         storage, pieces = self.storage, self._pieces
         common = {i: x for i, x in enumerate(leaves) if self.places[i].device is None}
@@ -227,8 +239,8 @@ class Layout:
 
         return Shards(common, by_device(self._size("pipe"), joined), self)
 
-    def _dealt(self, shards: "Shards") -> list[jax.Array]:
-        """The inverse of `_collected`."""
+    def dealt(self, shards: "Shards") -> list[jax.Array]:
+        """The inverse of `collected`."""
         storage, pieces, count = self.storage, self._pieces, self._size("pipe")
         leaves = dict(shards.common)
 

@@ -104,7 +104,10 @@ class BatchGradient:
         return programs_of
 
     def __call__(self, params: Held, frozen: Held, batch: list, key: jax.Array) -> tuple[jax.Array, Held]:
-        """Takes a device's part of the microbatches, [m, b, ...]; returns the loss, and the gradient in `storage`."""
+        """Takes a device's part of the microbatches, [m, b, ...]; returns the loss, and the gradient in `storage`.
+
+        The key is that of the batch, or one for each microbatch, [m].
+        """
 
         def read(i: int) -> jax.Array:
             count = len(self._layout.places)
@@ -163,7 +166,7 @@ class BatchGradient:
         def of_microbatch(given: tuple) -> list:
             examples, number = given
             weights = map(read, self._whole.places())
-            return run(program, *weights, *examples, jax.random.fold_in(key, number))
+            return run(program, *weights, *examples, _key_of(key, number))
 
         loss, count, *gradients = _workers.added_up(of_microbatch, (batch, jnp.arange(len(batch[0]))))
         return [loss, count], Held(tree.wide(dict(zip(places, gradients, strict=True))), {})
@@ -183,7 +186,7 @@ class BatchGradient:
         def given(s: int, microbatch: jax.Array) -> tuple:
             numbers = [(i, loan_of.get((i, s % self._devices))) for i in self.stages[s].reads]
             weights = [read(i) if loan is None else self._loans.read(loans, loan) for i, loan in numbers]
-            return weights, [x[microbatch] for x in batch], jax.random.fold_in(key, microbatch)
+            return weights, [x[microbatch] for x in batch], _key_of(key, microbatch)
 
         def learn(s: int, total: Held, gradients: list) -> Held:
             device = s % self._devices
@@ -216,3 +219,7 @@ class BatchGradient:
             return sums
 
         return Held(over(total.common, self.summed_over.__getitem__), over(total.buffers, lambda name: name[0]))
+
+
+def _key_of(key: jax.Array, microbatch: jax.Array) -> jax.Array:
+    return key[microbatch] if key.ndim else jax.random.fold_in(key, microbatch)

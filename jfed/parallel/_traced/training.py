@@ -102,7 +102,7 @@ def algorithm(request: planning.Request) -> Algorithm:
             both = step(gradient, gradient_fn.storage, loss.astype(float), params, inner)
             metrics = {"loss": loss}
             if request.gradient_norm:
-                metrics["gradient_norm"] = _norm(plan, gradient_fn.storage, gradient)
+                metrics["gradient_norm"] = norm_of(plan, gradient_fn.storage, gradient)
             return tuple(layout.off_device(held) for layout, held in zip(layouts[:2], both, strict=True)), metrics
 
         microbatches = [jnp.reshape(x, (request.microbatches, -1, *x.shape[1:])) for x in jax.tree.leaves(batch)]
@@ -145,7 +145,7 @@ def _gradients(request: planning.Request, plan: planning.Plan) -> Callable[[Tree
     return gradient_for
 
 
-def _norm(plan: planning.Plan, storage: Storage, gradient: Held) -> jax.Array:
+def norm_of(plan: planning.Plan, storage: Storage, gradient: Held) -> jax.Array:
     """Within `shard_map`, that of the whole gradient; an array that several devices hold counts once."""
     mesh, places = plan.layout.mesh, plan.layout.places
     trained = [i for i, is_running in enumerate(plan.are_running()) if not is_running]

@@ -89,8 +89,8 @@ class Forecast:
         self.method, self.batch, self._training = method, batch, _declaration.of(method).on_mesh
         self._params = jax.eval_shape(model.init, key)
         self.state = jax.eval_shape(method.init, self._params)
-        self._arguments = self.state, batch, key
-        self._program, self.devices, self._sharing = _of_a_device(jax.make_jaxpr(method.round)(*self._arguments))
+        self._round = jax.make_jaxpr(method.round)(self.state, batch, key)
+        self._program, self.devices, self._sharing = _of_a_device(self._round)
         temporary = _buffers.temporary_bytes(self._program, _are_in_place(self._program))
         held = tree.nbytes(self._program.in_avals) // self._sharing + _unread.nbytes_within(self._program.jaxpr)
         self.step = Need(held, temporary // self._sharing)
@@ -100,12 +100,7 @@ class Forecast:
         held = self.step.held
         evaluation, _, sharing = _of_a_device(jax.make_jaxpr(evaluate)(self.state))
         in_evaluation = _buffers.temporary_bytes(evaluation, [False] * len(evaluation.out_avals)) // sharing
-        if self._training is None:
-            model, copies = tree.nbytes(self._params), 0
-        else:
-            layouts = self._training.plan.layout, self._training.optimizer.layout
-            model, of_optimizer = map(_bytes_unpacked, layouts)
-            copies = model + of_optimizer
+        model, copies = self._copies()
         return {
             "loading": Need(held + model),
             "training": self.step,
@@ -113,6 +108,13 @@ class Forecast:
             "checkpoint": Need(held + copies),
             "export": Need(held + model),
         }
+
+    def _copies(self) -> tuple[int, int]:
+        """The bytes of a device's copy of the model, and of the copies that a checkpoint needs."""
+        if self._training is None:
+            return tree.nbytes(self._params), 0
+        model, of_optimizer = map(_bytes_unpacked, (self._training.plan.layout, self._training.optimizer.layout))
+        return model, model + of_optimizer
 
     def time(self, accelerator: Accelerator) -> Time:
         """Of one call of the round."""
@@ -122,7 +124,7 @@ class Forecast:
             return self._time_of_plan(self._training, accelerator, rate)
         sent = None
         if self.devices > 1 and self._sharing == 1:  # else they are simulated, or a compiler adds the messages
-            sent = float(count.traced(self.method.round, *self._arguments).sent.max(initial=0))
+            sent = float(count._with_busiest_branches(self._round.jaxpr).sent.max(initial=0))
         sending = {"data": (sent or 0) / bandwidth(accelerator, self.devices, inner=1)}
         return Time(_flops(jaxpr) / self._sharing / rate, 0.0, sending, sent)
 

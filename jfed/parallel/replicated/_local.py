@@ -9,15 +9,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _marks, _reverse, _validate, statistics, tree
+from jfed import _validate, statistics, tree
+from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._training import _keys, _optimizer
-from jfed._training._declaration import Declaration
-from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
 from jfed.parallel.replicated import _losses, _workers
+from jfed.parallel.replicated.data import squared_length
 
 Completed = Callable[[jax.Array], Any]
 """`round -> [n]`, the local steps that each worker completes in it; 0: the worker is absent."""
@@ -26,11 +25,21 @@ Completed = Callable[[jax.Array], Any]
 class Turn(NamedTuple):
     """A worker's inputs of one round."""
 
-    parts: Tree  # leaves [H, b, ...]
     own_key: jax.Array
     wire_key: jax.Array  # the same on all workers
     round: jax.Array  # [] int32
     completed: jax.Array | None  # [n] int32; None: all complete H steps
+
+
+@has_rows_for_workers("losses")
+class Midround(NamedTuple):
+    """The state of a method between two local steps."""
+
+    rest: Any  # its state between rounds, without the next two fields
+    model: Tree  # the worker's
+    inner: Tree
+    losses: jax.Array  # [], the sum over the worker's steps of this round
+    in_flight: Tree = None  # means that have been sent and have not arrived
 
 
 class Local(NamedTuple):
@@ -44,10 +53,14 @@ class Local(NamedTuple):
     steps: int  # H
     completed: Completed | None
 
-    def turn(self, parts: Tree, key: jax.Array, round: jax.Array) -> Turn:
+    def turn(self, key: jax.Array, round: jax.Array) -> Turn:
+        """Within `_workers.each`, the turn of this worker."""
+        return self.turn_of(self.team.number(), key, round)
+
+    def turn_of(self, worker: jax.Array | int, key: jax.Array, round: jax.Array) -> Turn:
         """Makes a worker's keys, and finds the steps that each worker completes."""
         loss_key, wire_key = jax.random.split(key)
-        own_key, steps = jax.random.fold_in(loss_key, lax.axis_index(self.team.axis_name)), None
+        own_key, steps = jax.random.fold_in(loss_key, worker), None
         if self.completed is not None:
             steps = jnp.asarray(self.completed(round))
             if steps.shape != (self.team.count,) or not jnp.issubdtype(steps.dtype, jnp.integer):
@@ -56,34 +69,21 @@ class Local(NamedTuple):
                     f"of steps for each of the {self.team.count} workers."
                 )
             steps = steps.clip(0, self.steps)
-        return Turn(parts, own_key, wire_key, round, steps)
+        return Turn(own_key, wire_key, round, steps)
 
-    def train(
-        self, turn: Turn, params: Tree, state: Tree, first: int = 0, last: int | None = None
-    ) -> tuple[Tree, Tree, jax.Array]:
-        """Takes the steps from `first` to before `last`; returns model, optimizer's state and summed loss."""
-        last = self.steps if last is None else last
-        if first == last:
-            return params, state, jnp.zeros(())
-
-        def one_step(carry: tuple[Tree, Tree], part: tuple[jax.Array, Tree]) -> tuple[tuple[Tree, Tree], jax.Array]:
-            (local, state), (t, batch) = carry, part
-            value, gradient = self.gradient_of(local, batch, jax.random.fold_in(turn.own_key, t))
-            own_key = _keys.for_seeded(state, lambda: jax.random.fold_in(turn.own_key, t))
-            updates, state = self.inner.update(gradient, state, local, value=value, **own_key)
-            after = (_optimizer.stepped(local, updates), state), value
-            if turn.completed is None:
-                return after
+    def step(self, turn: Turn, now: Midround, t: jax.Array, batch: Tree) -> tuple[Midround, dict]:
+        """Takes local step t on a batch [b, ...]. Its metrics have the loss, which is not added to `now.losses`."""
+        value, gradient = self.gradient_of(now.model, batch, jax.random.fold_in(turn.own_key, t))
+        own_key = _keys.for_seeded(now.inner, lambda: jax.random.fold_in(turn.own_key, t))
+        updates, state = self.inner.update(gradient, now.inner, now.model, value=value, **own_key)
+        model = _optimizer.stepped(now.model, updates)
+        metrics = {"loss": value, "gradient_norm": jnp.sqrt(squared_length(gradient))}
+        if turn.completed is not None:
             own = self.own(turn.completed)  # a slow worker's steps are spread evenly over the round
-            return tree.select(
-                (t + 1) * own // self.steps > t * own // self.steps, after, (carry, jnp.zeros_like(value))
-            )
-
-        state = state if first else _keys.with_own_keys(state, turn.own_key)
-        parts = jnp.arange(first, last), jax.tree.map(lambda x: x[first:last], turn.parts)
-        with jax.named_scope(LOCAL_STEPS):
-            (params, state), values = lax.scan(one_step, (params, state), parts)
-        return params, state, jnp.sum(values)
+            is_taken = (t + 1) * own // self.steps > t * own // self.steps
+            before = now.model, now.inner, tree.zeros(metrics)
+            model, state, metrics = tree.select(is_taken, (model, state, metrics), before)
+        return now._replace(model=model, inner=state), metrics
 
     def share(self, turn: Turn, losses: jax.Array) -> jax.Array:
         """A number whose mean over all workers is the mean loss of all steps; NaN if there were none."""
@@ -91,13 +91,14 @@ class Local(NamedTuple):
 
     def own(self, each: jax.Array) -> jax.Array:
         """This worker's entry of an array [n]."""
-        return each[lax.axis_index(self.team.axis_name)]
+        return each[self.team.number()]
 
     def averaged(
         self, turn: Turn, mean: _workers.Mean, change: Tree, number: Any, link: Tree, params: Tree
     ) -> tuple[Tree, Any, Tree]:
         """`mean.update`, whose tree is the mean over the workers that are present; the others keep their `link`."""
         given = {"key": turn.wire_key, "round": turn.round}
+        mean = mean if self.team.planned is None else self.team.planned.of_shards(mean)
         if turn.completed is None:
             return mean.update(change, number, link, params, **given)
         present = turn.completed > 0
@@ -112,33 +113,6 @@ class Local(NamedTuple):
         updates, after = self.outer.update(change, state, params, **extra)
         stepped = _optimizer.stepped(params, updates), after
         return stepped if turn.completed is None else tree.select(jnp.any(turn.completed > 0), stepped, (params, state))
-
-    def round_of(self, spread: Callable) -> Callable:
-        """The `round` of an algorithm, from a function of all workers `(state, parts [n, H, b, ...], key)`."""
-
-        @_reverse.calling
-        def round_fn(state: Tree, batch: Tree, key: jax.Array) -> tuple[Tree, dict]:
-            parts = _workers.split_batch(self.where, self.team, batch, self.steps, "steps")
-            return spread(state, parts, _keys.portable(key))
-
-        return _marks.add(round_fn, declaration=Declaration(self.where, steps=self.steps))
-
-    def apart(self, step: Callable, kind: Any, *own: str) -> Callable:
-        """The `round` of `step(state, turn) -> (state, sum of losses)`, which averages no loss itself."""
-
-        def on_worker(state: Tree, parts: Tree, key: jax.Array) -> tuple[Tree, jax.Array]:
-            turn = self.turn(parts, key, state.round)
-            state, losses = step(state, turn)
-            return state._replace(round=turn.round + 1), self.share(turn, losses)
-
-        flags = kind._make(name in own for name in kind._fields)
-        spread = _workers.each(self.team, on_worker, own=(flags, True, False), results=(flags, True))
-
-        def with_loss(*given: Tree) -> tuple[Tree, dict]:
-            state, shares = spread(*given)
-            return state, {"loss": jnp.mean(shares)}
-
-        return self.round_of(with_loss)
 
 
 def checked(
@@ -160,4 +134,20 @@ def checked(
         statistics.beside(_optimizer.transform_of(where, name, given))
         for name, given in (("inner", inner), ("outer", outer))
     )
-    return Local(where, team, _losses.loss_and_gradient(where, loss), checked_inner, checked_outer, steps, completed)
+    return Local(where, team, _gradient_of(where, loss, team), checked_inner, checked_outer, steps, completed)
+
+
+def _gradient_of(where: str, loss: Callable, team: _workers.Workers) -> Callable:
+    """`loss_and_gradient`, added up over the microbatches of a worker; number i gets key i of `jax.random.split`."""
+    microbatches = team.microbatches
+    if microbatches is None:
+        return _losses.loss_and_gradient(where, loss)
+    of_microbatch = _losses.total_and_gradient(where, loss)
+
+    def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[jax.Array, Tree]:
+        count = microbatches(len(jax.tree.leaves(batch)[0]))
+        rows = jax.tree.map(lambda x: x.reshape(count, -1, *x.shape[1:]), batch), jax.random.split(key, count)
+        total, gradient = _workers.added_up(lambda row: of_microbatch(params, *row), rows)
+        return _losses.over_count(total._replace(count=count) if total.count is None else total, gradient, params)
+
+    return gradient_fn

@@ -1,10 +1,12 @@
 """Workers of data-parallel training, the parts of a batch that they get, and the mean of their gradients.
 
-Workers are the devices of a mesh, or a number of them simulated on one device.
+Workers are the devices of a mesh, or a number of them simulated on one device. Those of the DiLoCo family may also be
+groups of devices, and k of them may share a device or a group.
 
 Notation: n workers, B examples in a batch, m microbatches.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -19,10 +21,13 @@ from jfed._checkpoints.additions import Addition
 from jfed._distributed import _explicit, _varying, _virtual
 from jfed._training import _keys, _optimizer
 from jfed.collectives import _buckets, _own, all_reduced, compressed, dedicated_servers_all_reduce
+from jfed.compress.drawn import sender_for
 from jfed.compress.words import named
 from jfed.core import Tree
 from jfed.parallel.replicated import _losses
 from jfed.tree import ratio, wide, zeros
+
+_SHARING = "workers of a device"  # the axis of the `vmap` over them
 
 
 class Workers(NamedTuple):
@@ -34,6 +39,14 @@ class Workers(NamedTuple):
     specs_of: Callable | None = (
         None  # tree -> how the mesh's other axes split its arrays, if a worker has several devices
     )
+    sharing: int = 1  # k, the workers at each place along `axis_name`
+    planned: Any = None  # the `PlannedWorkers` that take the local steps, if `on_mesh` has planned these
+    microbatches: Callable[[int], int] | None = None  # for so many examples of a local step, if it accumulates
+
+    def number(self) -> jax.Array:
+        """Within `each`, the number of this worker."""
+        place = lax.axis_index(self.axis_name)
+        return place if self.sharing == 1 else place * self.sharing + lax.axis_index(_SHARING)
 
 
 def of(where: str, workers: Mesh | int | Workers) -> Workers:
@@ -47,13 +60,14 @@ def of(where: str, workers: Mesh | int | Workers) -> Workers:
     return Workers(workers, "workers", None)
 
 
-def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree = True) -> Callable:
+def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree = True, like: Tree = None) -> Callable:
     """Runs `f` on every worker; by default it makes each worker's state from one argument that all have.
 
     `own` and `results` are prefixes of the trees of arguments and results, True for values that differ between workers:
     these are stacked to [n, ...], and `f` sees and returns [...]. All others are the same on all workers.
+    With `like`, which has the shapes of the results, each device of a worker calls `f` on its own shards.
     """
-    spread = _spread(workers, f, own, results)
+    spread = _spread(workers, f, own, results, like)
 
     def stacked(is_own: bool, values: Tree) -> Tree:
         return _optimizer.for_each(values, workers.count) if is_own else values
@@ -61,35 +75,65 @@ def each(workers: Workers, f: Callable, *, own: tuple = (False,), results: Tree 
     return lambda *values: spread(*jax.tree.map(stacked, own, values))
 
 
-def _spread(workers: Workers, f: Callable, own: tuple, results: Tree) -> Callable:
+def _spread(workers: Workers, f: Callable, own: tuple, results: Tree, like: Tree) -> Callable:
     def indexed(flags: Tree, values: Tree, where: bool, index: int | None) -> Tree:
         flags = jax.tree.broadcast(flags, values)
         return jax.tree.map(lambda flag, x: jnp.asarray(x)[index] if flag == where else x, flags, values)
 
-    if workers.mesh is None:
+    def side_by_side(axis_name: Any, count: int, *values: Tree) -> Tree:
         axes = jax.tree.map(lambda flag: 0 if flag else None, own)
-        spread = jax.vmap(f, in_axes=axes, axis_name=workers.axis_name, axis_size=workers.count)
-        return _varying.on_any_types(lambda *values: indexed(results, spread(*values), False, 0))
+        return indexed(results, jax.vmap(f, in_axes=axes, axis_name=axis_name, axis_size=count)(*values), False, 0)
+
+    if workers.mesh is None:
+        return _varying.on_any_types(lambda *values: side_by_side(workers.axis_name, workers.count, *values))
 
     def one(*values: Tree) -> Tree:
+        if workers.sharing > 1:
+            return side_by_side(_SHARING, workers.sharing, *values)
         return indexed(results, f(*indexed(own, values, True, 0)), True, None)
 
     ins, outs = jax.tree.map(lambda flag: PartitionSpec(workers.axis_name) if flag else PartitionSpec(), (own, results))
-    if (specs_of := workers.specs_of) is None:
+    if workers.specs_of is None:
         return mesh.shard_map(mesh=workers.mesh, in_specs=ins, out_specs=outs)(one)
+    if like is not None:
+        on_shards = functools.partial(mesh.shard_map, mesh=workers.mesh, out_specs=specs(workers, like, results))
+        return lambda *values: on_shards(in_specs=specs(workers, values, own))(one)(*values)
     names = _validate.listed(workers.axis_name)
     spread = mesh._summing_map(one, workers.mesh, names, in_specs=ins, out_specs=outs)
 
-    def split(x: jax.Array, spec: PartitionSpec, is_own: bool) -> jax.Array:
-        spec = PartitionSpec(workers.axis_name, *spec[1:]) if is_own else spec
+    def split(x: jax.Array, spec: PartitionSpec) -> jax.Array:
         return lax.with_sharding_constraint(x, NamedSharding(_explicit.here(workers.mesh), spec))
 
     @jax.jit
     def on_islands(*values: Tree) -> Tree:
         found = spread(*values)
-        return jax.tree.map(split, found, specs_of(found), jax.tree.broadcast(results, found))
+        return jax.tree.map(split, found, specs(workers, found, results))
 
     return on_islands
+
+
+def specs(workers: Workers, values: Tree, own: Tree) -> Tree:
+    """The `PartitionSpec` of each array among the arguments or results of `each`, whose flags are `own`."""
+    within = workers.specs_of(values) if workers.specs_of else jax.tree.map(lambda x: PartitionSpec(), values)
+
+    def one(spec: PartitionSpec, is_own: bool) -> PartitionSpec:
+        return PartitionSpec(workers.axis_name, *spec[1:]) if is_own else spec
+
+    return jax.tree.map(one, within, jax.tree.broadcast(own, values))
+
+
+def permuted(workers: Workers, x: jax.Array, pairs: _axis.Pairs) -> jax.Array:
+    """Within `each`, sends an array along pairs of workers, and returns what this one receives."""
+    if workers.sharing == 1:
+        return _axis.permute(x, workers.axis_name, pairs)
+    k, of_device = workers.sharing, lax.all_gather(x, _SHARING)
+
+    def message(sender: int, receiver: int) -> jax.Array:
+        places = [(i // k, j // k) for i, j in pairs if (i % k, j % k) == (sender, receiver)]
+        return _axis.permute(of_device[sender], workers.axis_name, places)
+
+    received = [sum(message(sender, receiver) for sender in range(k)) for receiver in range(k)]
+    return jnp.stack(received)[lax.axis_index(_SHARING)]
 
 
 def stepping(workers: Workers, step: Callable, kind: Any, *own: str) -> Callable:
@@ -162,6 +206,11 @@ def mean(
             f"{where}(all_reduce=..., uplink=...): the all-reduce compresses too. Chain both compressors in the "
             "uplink, and give an exact all-reduce such as collectives.ring_all_reduce."
         )
+    if compressor is not None and workers.sharing > 1:
+        raise ValueError(
+            f"{where}(all_reduce=...): it would compress the sum of the {workers.sharing} workers of a device. Give "
+            "its compressor as the uplink, or take no more workers than devices."
+        )
     if uplink is not None:
         return _by_uplink(where, workers, all_reduce, uplink)
     plain = _by_all_reduce(workers, all_reduce_of(where, all_reduce))
@@ -199,7 +248,7 @@ def _by_all_reduce(workers: Workers, all_reduce: Callable) -> Mean:
             def total(tree: Tree) -> Tree:
                 return _buckets.all_reduced(all_reduce, tree, workers.axis_name, buckets, **options)
 
-            return over_workers(workers, total, tree), lax.pmean(number, workers.axis_name), state
+            return over_workers(workers, total, tree), _mean_number(workers, number), state
         return *over_workers(workers, lambda x: all_reduce(x, workers.axis_name), (tree, number)), state
 
     return Mean(lambda tree: (), update_fn)
@@ -210,6 +259,8 @@ def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink
         raise ValueError(
             f"{where}(uplink={uplink!r}): give a link of jfed.compress, such as error_feedback(top_k(.01))."
         )
+    if workers.sharing > 1:
+        uplink = _with_mean_over_all(uplink)
     if all_reduce is None:
         link = optax.with_extra_args_support(optax.chain(uplink, compressed.averaged(workers.axis_name)))
     else:
@@ -226,18 +277,39 @@ def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink
         present: Any = None,
         buckets: Any = None,
     ) -> tuple:
-        own = jax.random.fold_in(key, lax.axis_index(workers.axis_name))
+        own = jax.random.fold_in(key, workers.number())
         given = {"key": own, "round": round, "present": present} | ({"_buckets": buckets} if buckets else {})
+        given |= sender_for(state, workers.number()) if workers.sharing > 1 else {}
         mean, after = link.update(tree, _keys.with_own_keys(state, own), params, **given)
         if all_reduce is None:  # `averaged` does not see the uplink's state
             after = _optimizer.unless_lost(after, state, mean, workers.axis_name)
-        return mean, lax.pmean(number, workers.axis_name), after
+        return _mean_on_device(workers, mean), _mean_number(workers, number), after
 
     return Mean(link.init, update_by_link)
 
 
+def _with_mean_over_all(uplink: optax.GradientTransformation) -> optax.GradientTransformation:
+    """An uplink whose own averages, as those of `power_sgd`, also include the other workers of its device."""
+    link = optax.with_extra_args_support(uplink)
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        if over_devices := extra_args.get("mean_over_senders"):
+            extra_args["mean_over_senders"] = lambda tree: over_devices(lax.pmean(tree, _SHARING))
+        return link.update(updates, state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(link.init, update_fn)
+
+
+def _mean_on_device(workers: Workers, tree: Tree) -> Tree:
+    return tree if workers.sharing == 1 else lax.pmean(tree, _SHARING)
+
+
+def _mean_number(workers: Workers, number: Any) -> Any:
+    return lax.pmean(_mean_on_device(workers, number), workers.axis_name)
+
+
 def over_workers(workers: Workers, total: Callable, tree: Tree) -> Tree:
-    """The mean over workers, by a function that sums over them.
+    """The mean over workers, by a function that sums over their devices.
 
     Floats of fewer than 32 bits are divided before they are added: their sum may be more than float16 has.
     """
@@ -245,7 +317,8 @@ def over_workers(workers: Workers, total: Callable, tree: Tree) -> Tree:
     def divided(tree: Tree, *, small: bool) -> Tree:
         return jax.tree.map(lambda x: (x / workers.count).astype(x.dtype) if _axis.small(x) == small else x, tree)
 
-    return divided(total(divided(tree, small=True)), small=False)
+    own = divided(tree, small=True)
+    return divided(total(own if workers.sharing == 1 else lax.psum(own, _SHARING)), small=False)
 
 
 def all_reduce_of(where: str, all_reduce: Any) -> Callable:

@@ -28,6 +28,7 @@ from jfed._training import _optimizer
 from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
+from jfed.parallel.replicated._rounds import LocalRound
 
 
 @has_rows_for_workers("inner", "uplink")
@@ -92,7 +93,7 @@ def local_sgd(
     loss: Callable,
     optimizer: optax.GradientTransformation,
     *,
-    workers: Mesh | int,
+    workers: Mesh | int | _workers.Workers,
     steps: int,
     all_reduce: Callable | None = None,
     uplink: optax.GradientTransformation | None = None,
@@ -206,15 +207,14 @@ def _seldom(local: _local.Local, all_reduce: Callable | None, uplink: optax.Grad
         state = DiLoCoState(params, local.outer.init(params), states, links, jnp.zeros((), jnp.int32))
         return _workers.placed(team, state)
 
-    def train(before: DiLoCoState, parts: Tree, key: jax.Array) -> tuple[DiLoCoState, dict]:
-        turn = local.turn(parts, key, before.round)
-        model, state, losses = local.train(turn, before.params, before.inner)
-        change = jax.tree.map(jnp.subtract, before.params, model)
+    def synchronise(now: _local.Midround, turn: _local.Turn) -> tuple[DiLoCoState, jax.Array]:
+        before = now.rest
+        change = jax.tree.map(jnp.subtract, before.params, now.model)
         change, value, link = local.averaged(
-            turn, mean, change, local.share(turn, losses), before.uplink, before.params
+            turn, mean, change, local.share(turn, now.losses), before.uplink, before.params
         )
         params, outer = local.outer_step(turn, change, before.outer, before.params, value=value)
-        return DiLoCoState(params, outer, state, link, before.round + 1), {"loss": value}
+        return before._replace(params=params, outer=outer, uplink=link), value
 
-    round_fn = local.round_of(_workers.stepping(team, train, DiLoCoState, "inner", "uplink"))
-    return Declared(init_fn, round_fn, lambda state: _optimizer.evaluated(state.params, state.outer))
+    rounds = LocalRound(local, DiLoCoState, own=("inner", "uplink"), end=synchronise, averages_loss=True)
+    return Declared(init_fn, rounds.whole, lambda state: _optimizer.evaluated(state.params, state.outer))

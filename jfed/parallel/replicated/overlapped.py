@@ -10,6 +10,7 @@ In the program of a round no step depends on a message in flight, so a compiler 
 Notation: n workers, H local steps a round, P fragments, tau steps of delay, alpha the mixing factor.
 """
 
+import functools
 import re
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from jfed._training import _optimizer
 from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
+from jfed.parallel.replicated._rounds import Exchange, LocalRound
 
 
 @has_rows_for_workers("local")
@@ -116,21 +118,27 @@ def streaming_diloco(
         outers = tuple(local.outer.init(part(params, p)) for p in range(fragments))
         return _workers.placed(local.team, StreamingState(params, outers, models, states, links, jnp.int32(0)))
 
-    def step(before: StreamingState, turn: _local.Turn) -> tuple[StreamingState, jax.Array]:
-        params, model, state, losses = before.params, before.local, before.inner, jnp.zeros(())
-        outers, links = list(before.outer), list(before.uplink)
+    def send(p: int, now: _local.Midround, turn: _local.Turn) -> _local.Midround:
+        old, links = part(now.rest.params, p), list(now.rest.uplink)
+        change = jax.tree.map(jnp.subtract, old, part(now.model, p))
+        sent = turn._replace(wire_key=jax.random.fold_in(turn.wire_key, p) if p else turn.wire_key)
+        change, _, links[p] = local.averaged(sent, mean, change, (), links[p], old)
+        in_flight = _with(now.in_flight, change) if delay else change
+        return now._replace(rest=now.rest._replace(uplink=tuple(links)), in_flight=in_flight)
+
+    def arrive(p: int, now: _local.Midround, turn: _local.Turn) -> _local.Midround:
         kept = alpha if turn.completed is None else alpha * (local.own(turn.completed) > 0)
-        for p in range(fragments):
-            arrives, old = (p + 1) * steps // fragments, part(params, p)
-            model, state, early = local.train(turn, model, state, p * steps // fragments, arrives - delay)
-            change = jax.tree.map(jnp.subtract, old, part(model, p))
-            sent = turn._replace(wire_key=jax.random.fold_in(turn.wire_key, p) if p else turn.wire_key)
-            change, _, links[p] = local.averaged(sent, mean, change, (), links[p], old)
-            model, state, late = local.train(turn, model, state, arrives - delay, arrives)
-            new, outers[p] = local.outer_step(turn, change, outers[p], old)
-            mixed = jax.tree.map(lambda own, x: (kept * own + (1 - kept) * x).astype(x.dtype), part(model, p), new)
-            params, model, losses = _with(params, new), _with(model, mixed), losses + early + late
-        return StreamingState(params, tuple(outers), model, state, tuple(links), before.round), losses
+        params, outers = now.rest.params, list(now.rest.outer)
+        new, outers[p] = local.outer_step(turn, part(now.in_flight, p), outers[p], part(params, p))
+        mixed = jax.tree.map(lambda own, x: (kept * own + (1 - kept) * x).astype(x.dtype), part(now.model, p), new)
+        rest = now.rest._replace(params=_with(params, new), outer=tuple(outers))
+        return now._replace(rest=rest, model=_with(now.model, mixed), in_flight=now.in_flight if delay else None)
+
+    exchanges = [
+        Exchange((p + 1) * steps // fragments - early, functools.partial(action, p))
+        for p in range(fragments)
+        for action, early in ((send, delay), (arrive, 0))
+    ]
 
     def params_fn(state: StreamingState) -> Tree:
         params = state.params
@@ -138,7 +146,16 @@ def streaming_diloco(
             params = _with(params, _optimizer.evaluated(part(state.params, p), held))
         return params
 
-    return Declared(init_fn, local.apart(step, StreamingState, "local", "inner", "uplink"), params_fn)
+    rounds = LocalRound(
+        local,
+        StreamingState,
+        own=("local", "inner", "uplink"),
+        end=lambda now, turn: (now.rest, local.share(turn, now.losses)),
+        exchanges=exchanges,
+        kept_model="local",
+        has_delay=delay > 0,
+    )
+    return Declared(init_fn, rounds.whole, params_fn)
 
 
 def _with(params: Tree, fragment: Tree) -> Tree:
@@ -205,17 +222,17 @@ def eager_diloco(
         own = _workers.each(local.team, one)(_workers.placed(local.team, params))
         return _workers.placed(local.team, EagerState._make([*own, jnp.int32(0)]))
 
-    def step(before: EagerState, turn: _local.Turn) -> tuple[EagerState, jax.Array]:
+    def synchronise(now: _local.Midround, turn: _local.Turn) -> tuple[EagerState, jax.Array]:
+        before = now.rest
         late, _, link = local.averaged(turn, mean, before.change, (), before.uplink, before.params)
-        model, state, losses = local.train(turn, before.params, before.inner)
-        change = jax.tree.map(jnp.subtract, before.params, model)
+        change = jax.tree.map(jnp.subtract, before.params, now.model)
         eager = jax.tree.map(lambda x, new, old: x + (new - old) / local.team.count, late, change, before.change)
         params, held = local.outer_step(turn, tree.with_running(eager, change), before.outer, before.params)
-        return EagerState(params, held, state, link, change, before.round), losses
+        return before._replace(params=params, outer=held, uplink=link, change=change), local.share(turn, now.losses)
 
     return Declared(
         init_fn,
-        local.apart(step, EagerState, *EagerState._fields[:-1]),
+        LocalRound(local, EagerState, own=EagerState._fields[:-1], end=synchronise).whole,
         lambda state: _reverse.as_trained(
             jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer))
         ),

@@ -23,6 +23,7 @@ from jfed._training import _optimizer
 from jfed._training._declaration import Declared
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
+from jfed.parallel.replicated._rounds import LocalRound
 
 
 @has_rows_for_workers("age")
@@ -76,7 +77,7 @@ def gossip_diloco(
     """
     local = _local.checked("gossip_diloco", loss, inner, outer, workers, steps, completed)
     _validate.whole_number("gossip_diloco", "seed", seed, "0 is usual")
-    n, axis = local.team.count, local.team.axis_name
+    n = local.team.count
     table = _matchings(n)
 
     def init_fn(params: Tree) -> GossipState:
@@ -86,11 +87,11 @@ def gossip_diloco(
 
     def exchange(row: np.ndarray) -> Callable:
         pairs = [(i, int(j)) for i, j in enumerate(row)]
-        return lambda model: _axis.joined(lambda x: _axis.permute(x, axis, pairs), model)
+        return lambda model: _axis.joined(lambda x: _workers.permuted(local.team, x, pairs), model)
 
-    def step(before: GossipState, turn: _local.Turn) -> tuple[GossipState, jax.Array]:
-        model, state, losses = local.train(turn, before.params, before.inner)
-        change = jax.tree.map(jnp.subtract, before.params, model)
+    def synchronise(now: _local.Midround, turn: _local.Turn) -> tuple[GossipState, jax.Array]:
+        before = now.rest
+        change = jax.tree.map(jnp.subtract, before.params, now.model)
         model, outer_state = local.outer_step(turn, change, before.outer, before.params)
         drawn = _drawn(n, turn.round, seed)
         other, partner = lax.switch(drawn, [exchange(row) for row in table], model), jnp.asarray(table)[drawn]
@@ -102,7 +103,7 @@ def gossip_diloco(
         model, outer_state = tree.select(replaced, (other, local.outer.init(model)), (model, outer_state))
         model, outer_state = tree.select(local.own(present), (model, outer_state), (before.params, before.outer))
         age = jnp.where(paired, jnp.maximum(age, age[partner]), age)
-        return GossipState(model, outer_state, state, age, before.round), losses
+        return before._replace(params=model, outer=outer_state, age=age), local.share(turn, now.losses)
 
     def models_of(state: GossipState) -> Tree:
         return jax.vmap(_optimizer.evaluated)(state.params, state.outer)
@@ -112,7 +113,7 @@ def gossip_diloco(
         mean = jax.tree.map(lambda x: jnp.mean(x, 0, where=oldest.reshape(-1, *[1] * (x.ndim - 1))), models_of(state))
         return _reverse.as_trained(mean)
 
-    round_fn = local.apart(step, GossipState, "params", "outer", "inner")
+    round_fn = LocalRound(local, GossipState, own=("params", "outer", "inner"), end=synchronise).whole
     return Declared(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))
 
 

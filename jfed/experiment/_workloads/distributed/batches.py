@@ -18,7 +18,7 @@ from jfed import _machine, _marks, _validate, declare, mesh, messages, tree
 from jfed._distributed import _processes, _virtual
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
-from jfed.experiment import _by_name, _strategies, registry
+from jfed.experiment import _by_name, _local_strategies, _strategies, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples
 from jfed.experiment._workloads.distributed import costs, memory, placing
@@ -31,6 +31,7 @@ from jfed.experiment.training._stepwise import Stepwise
 from jfed.models.pytorch import origin_of
 from jfed.parallel.mesh._choosing import Choice
 from jfed.parallel.mesh._forecast import Forecast
+from jfed.parallel.mesh._workers_forecast import WorkersForecast
 from jfed.run.evaluation import as_now
 
 OPTIONS = ("devices", "together")
@@ -68,13 +69,9 @@ class Distributed(examples.Examples):
         shapes = declare.Derived(self._shapes_of_batch, "the shapes of a batch")
         with _processes.seen(self.is_together):
             devices = mesh.make((self.devices,), ("data",))
-        return declare._SIZES_OF_STRATEGIES | {
-            "workers": self.devices,
-            "mesh": devices,
-            "batch": shapes,
-            "sampler": _sampler,
-            "work": _work,
-        }
+        workers = {} if _divides_devices(declared) else {"workers": self.devices}
+        parts = {"mesh": devices, "batch": shapes, "sampler": _sampler, "work": _work}
+        return declare._SIZES_OF_STRATEGIES | workers | parts
 
     def for_method(self, values: Values) -> Values:
         """Gives a declared strategy its optimizer, and the functions that its values name."""
@@ -92,6 +89,8 @@ class Distributed(examples.Examples):
         are_whole = _validate.is_whole(accumulate, 1) and _validate.is_whole(batch_size, 1)
         if not are_whole or method is _strategies.single or batch_size % accumulate:
             return accumulate
+        if _divides_devices(_by_name.declaration(method)):  # each worker divides its own share
+            return accumulate
         is_shared = batch_size // accumulate % self.devices == 0 or "accumulate" not in _by_name.takes(method)
         return (
             accumulate if is_shared or method in _OF_SEVERAL_AXES else accumulate // math.gcd(accumulate, self.devices)
@@ -103,7 +102,7 @@ class Distributed(examples.Examples):
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Evaluates a split model by the plan that trains it, and any other on one device."""
-        training = placing.plan_of(algorithm, self.model)
+        training = placing.plan_of_weights(algorithm, self.model)
         is_plain = not (self.scored.metrics or declared.before_test or declared.test_examples)
         if training is not None and is_plain and not self.mean_over_clients:
             if values["metrics"] is not self.metrics:
@@ -131,7 +130,8 @@ class Distributed(examples.Examples):
             return measured(state, first_batch) | own
 
         def forecast_fn() -> Forecast:
-            return Forecast(step, self.model, self._shapes_of_batch(values["batch_size"] * at_once))
+            kind = WorkersForecast if placing.planned_workers(step) else Forecast
+            return kind(step, self.model, self._shapes_of_batch(values["batch_size"] * at_once))
 
         def choose_fn() -> Choice | None:
             batch = self._shapes_of_batch(values["batch_size"])
@@ -252,6 +252,11 @@ def workload(request: Request) -> Distributed:
     return Distributed(**fields, devices=devices, is_together=is_together).pooled()  # type: ignore[return-value]
 
 
+def _divides_devices(declared: declare.Method) -> bool:
+    """Whether a strategy is of the DiLoCo family, whose `workers` need not be the devices."""
+    return any(_by_name.rests_on(declared, getattr(_local_strategies, name)) for name in _local_strategies.__all__)
+
+
 def _is_together(options: Values) -> bool:
     together = _by_name.meant("together", options.get("together") or False, False)
     _validate.flags("compare", together=together)
@@ -269,8 +274,8 @@ def _check_values(values: Values, devices: int) -> None:
         )
     if values["epochs"] != 1:
         raise ValueError("compare(epochs=...): a strategy counts a round in local_steps. Leave epochs out.")
-    if values["workers"] != devices:
-        raise ValueError(f"compare(workers={values['workers']}): a strategy has a worker on each device. Give devices.")
+    if not _divides_devices(_by_name.declaration(method)) and values["workers"] != devices:
+        raise ValueError(f"compare(workers={values['workers']}): {name} has a worker on each device. Give devices.")
     is_declared = _by_name.declaration(method).is_strategy
     unused = [] if "work" in takes or (is_declared and "optimizer" in takes) else list(_OF_OPTIMIZER)
     for option in unused + ["accumulate"] * (not is_declared):

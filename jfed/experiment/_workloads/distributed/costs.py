@@ -24,6 +24,7 @@ from jfed.analysis import count, network
 from jfed.core import Algorithm, Tree
 from jfed.experiment.training._stepwise import Stepwise
 from jfed.parallel._traced import traffic as of_plans
+from jfed.parallel.replicated._rounds import LocalRound
 
 _REPEATS = 3  # of which the fastest counts
 _LARGE = 2**29  # bytes of a state that the measurement uses up, since a copy may not fit
@@ -130,12 +131,34 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree, program:
         planned = of_plans.sent(training.request, training.optimizer, training.gradient_for(batch))
         sent, bubble = planned.most(), parallel.explain(step, batch).bubble
         return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, bubble)
-    mapped = bodies.find(jax.make_jaxpr(step.round)(state, batch, jax.random.key(0)).jaxpr, bodies.ShardMap)
+    pieces = _declaration.of(step).local_round
+    if pieces is not None and pieces.local.team.planned is not None:
+        return _of_planned_workers(pieces, state)
+    traced = jax.make_jaxpr(step.round)(state, batch, jax.random.key(0)).jaxpr
+    mapped = bodies.find(traced, bodies.ShardMap)
     if not mapped or any(len(one.axes) < len(one.mesh.shape) for one in mapped):  # the compiler adds messages
-        sent = int(count.compiled((program or compiled(step, state, batch)).as_text()).sent.max(initial=0))
+        whole = program if program and pieces is None else compiled(step, state, batch)  # and not one of its pieces
+        sent = int(count.compiled(whole.as_text()).sent.max(initial=0))
         return Traffic(sent, lambda link: bool(sent) * link.alpha + sent * link.beta)
-    counted = count.traced(step.round, state, batch, jax.random.key(0))
+    if pieces is not None:
+        return _of_counted(count._with_busiest_branches(traced))
+    return _of_counted(count.traced(step.round, state, batch, jax.random.key(0)))
+
+
+def _of_counted(counted: count.Counted) -> Traffic:
     return Traffic(float(counted.sent.max(initial=0)), functools.partial(_seconds_on, counted))
+
+
+def _of_planned_workers(pieces: LocalRound, state: Tree) -> Traffic:
+    """Adds what the plan sends within a worker in each step to the messages between the steps."""
+    team = pieces.local.team
+    between = _of_counted(count._with_busiest_branches(pieces.without_steps(state)))
+    within, times = team.planned.sent(), pieces.local.steps * team.sharing
+
+    def seconds(link: Link) -> float:
+        return between.seconds(link) + times * (within.waits * link.alpha + within.most() * link.beta)
+
+    return Traffic(between.sent + times * within.most(), seconds, team.planned.bubble)
 
 
 def _seconds_on(counted: count.Counted, link: Link) -> float:

@@ -25,7 +25,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.clients import BATCHES, Clients, examples_of, key_of, length
-from jfed.experiment._workloads.distributed import batches, costs, memory
+from jfed.experiment._workloads.distributed import batches, costs, local_steps, memory
 from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.text import export
@@ -158,6 +158,9 @@ class _OnDevices(_Language, batches.Distributed):
     def _stepwise(self, step: Algorithm, values: Values, at_once: int) -> Stepwise:
         tokens = at_once * values["batch_size"] * self.text.train.length
         rate_at = values.get(_RATE_AT)
+        if (pieces := local_steps.local_round_of(step, at_once)) is not None:
+            calls = values["local_steps"]
+            return local_steps.LocalSteps(step, pieces, calls=calls, tokens=tokens // at_once, rate_at=rate_at)
         return Stepwise(step, calls=values["local_steps"] // at_once, steps=at_once, tokens=tokens, rate_at=rate_at)
 
     def columns(self) -> Set[str]:
