@@ -63,11 +63,12 @@ def workers_of(
     count, sizes = _sizes(name, division, mesh.size, size)
     if sizes[planning.WORKERS] == mesh.size == count and division.accumulate == 1:
         return mesh
+    microbatches = functools.partial(dividing, division.accumulate) if division.accumulate > 1 else None
     if sizes[planning.WORKERS] == mesh.size:
-        microbatches = functools.partial(dividing, division.accumulate) if division.accumulate > 1 else None
         return _workers.of(name, mesh)._replace(count=count, sharing=count // mesh.size, microbatches=microbatches)
     used = {axis: length for axis, length in sizes.items() if length > 1 or axis == planning.WORKERS}
     devices = meshes.make(tuple(used.values()), tuple(used))
+    own_batch = jax.tree.map(lambda x: x.update(shape=(size // count, *x.shape[1:])), batch)
     step = parallel.on_mesh(
         model,
         optimizer,
@@ -76,9 +77,11 @@ def workers_of(
         fully_sharded=division.fsdp,
         recompute=False,
         loss=loss,
-        batch=jax.tree.map(lambda x: x.update(shape=(size // count, *x.shape[1:])), batch),
+        batch=own_batch,
         gather_once=division.fsdp and division.pipe > 1,
     )
+    if count * division.tensor == mesh.size and devices.axis_names[1:] == ("tensor",) and planning.has_fixed_seed(step):
+        return parallel.islands(devices, model=model, batch=own_batch, loss=loss)._replace(microbatches=microbatches)
     return planning.planned(step, devices, count, compresses=compresses)
 
 

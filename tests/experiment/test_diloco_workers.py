@@ -264,3 +264,15 @@ def test_a_round_has_the_derivative_that_it_has_with_a_worker_on_each_device(spl
 def test_workers_that_do_not_fit_the_devices_or_the_batch_are_refused(method, fix):
     with pytest.raises(ValueError, match=fix):
         compared(method)
+
+
+@pytest.mark.slow
+def test_workers_that_are_split_by_tensor_draw_their_own_numbers_from_a_seeded_optimizer():
+    def rounding(learning_rate):
+        return optax.chain(compress.seeded(compress.quantize(4)), compress.decoded(), optax.sgd(learning_rate))
+
+    found = compared("diloco:tensor=2", optimizer=rounding, devices=4, rounds=1)["it"]
+    expected = compared("diloco", optimizer=rounding, devices=2, rounds=1, out="whole")["it"]
+    np.testing.assert_allclose(found["loss"], expected["loss"], rtol=1e-5)
+    with pytest.raises(ValueError, match="Split workers only by tensor"):
+        compared("diloco:workers=2,fsdp=true", optimizer=rounding, out="refused")

@@ -202,13 +202,17 @@ def first_of(mesh: Mesh) -> Mesh:
     return Mesh(mesh.devices[0], mesh.axis_names[1:], mesh.axis_types[1:])
 
 
+def has_fixed_seed(step: Algorithm) -> bool:
+    """Whether the optimizer of `on_mesh` needs a key of each worker, which a plan does not pass."""
+    return bool(_optimizer.nodes(_declaration.of(step).on_mesh.optimizer.layout.spread(), _keys.Seeded))
+
+
 def planned(step: Algorithm, mesh: Mesh, count: int, *, compresses: bool) -> Workers:
     """Makes `count` workers for `diloco` and its variants, which must get the loss and the optimizer of the plan."""
-    training: Training = _declaration.of(step).on_mesh
-    if _optimizer.nodes(training.optimizer.layout.spread(), _keys.Seeded):
+    if has_fixed_seed(step):
         raise ValueError(
-            "diloco(inner=...): it draws from a fixed seed, so workers of several devices would all draw the same "
-            "numbers. Give each worker one device, or keep a key in the optimizer's state as optax.add_noise does."
+            "diloco(inner=...): it draws from a fixed seed, so these workers would all draw the same numbers. Split "
+            "workers only by tensor, or keep a key in the optimizer's state as optax.add_noise does."
         )
     steps = PlannedWorkers(step, mesh, count, compresses=compresses)
     return Workers(count, WORKERS, mesh, steps.specs_of, sharing=count // mesh.shape[WORKERS], planned=steps)

@@ -27,6 +27,7 @@ from jfed.parallel._traced import traffic as of_plans
 from jfed.parallel.replicated._rounds import LocalRound
 
 _REPEATS = 3  # of which the fastest counts
+_LONG = 10.0  # seconds of a call that is timed only once, such as a round of DiLoCo
 _LARGE = 2**29  # bytes of a state that the measurement uses up, since a copy may not fit
 
 
@@ -88,6 +89,8 @@ class Meter:
             began = time.perf_counter()
             state, _ = jax.block_until_ready(self._compiled(state, batch, key))
             times.append(time.perf_counter() - began)
+            if times[0] > _LONG:
+                return times[0]
         return min(times[1:])
 
     def _sharing(self, state: Tree) -> int:
