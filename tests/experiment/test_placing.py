@@ -168,3 +168,14 @@ def test_the_merged_model_of_lora_can_be_left_out(tmp_path, monkeypatch):
     np.save("tokens.npy", np.arange(900) % 20)
     run.compare(["fsdp"], str(tiny_models.FOLDER / "gpt2"), "tokens.npy", lora=2, merge_lora=False, **OPTIONS)
     assert Path("run/fsdp/adapter").is_dir() and not Path("run/fsdp/model").exists()
+
+
+@pytest.mark.slow
+def test_a_quantised_frozen_model_trains_under_fsdp(tmp_path, monkeypatch):
+    pytest.importorskip("qwix")
+    monkeypatch.chdir(tmp_path)
+    np.save("tokens.npy", np.arange(900) % 20)
+    model = f"{tiny_models.FOLDER / 'llama'}:bits=8"
+    result = run.compare(["fsdp", "tensor"], model, "tokens.npy", lora=2, **OPTIONS | {"devices": 2})
+    np.testing.assert_allclose(result["fsdp"]["loss"], result["tensor"]["loss"], rtol=1e-5)
+    assert result["fsdp"]["loss"][0, 1] < result["fsdp"]["loss"][0, 0]

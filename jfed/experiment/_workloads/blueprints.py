@@ -195,7 +195,8 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None,
             "with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
         )
     if plan.lora is not None:
-        if is_split and isinstance(model, models.Pretrained) and pretrained.is_name(plan.name):
+        is_unread = isinstance(model, models.Pretrained) and "params" not in vars(model)
+        if is_split and is_unread and pretrained.is_name(plan.name):
             model = dataclasses.replace(model, params=_unread.matrices_of(model.init) or model.params)
         frozen = model.params if isinstance(model, models.Pretrained) else model.init(jax.random.key(0))
         model = models.lora(model, frozen, rank=plan.lora, alpha=2.0 * plan.lora)
