@@ -1,6 +1,7 @@
 """`compare` trains a language model on a corpus, by strategies and by federated methods."""
 
 import json
+import re
 from pathlib import Path
 
 import jax
@@ -251,7 +252,7 @@ def test_windows_stay_within_their_clients_and_the_last_are_held_out():
         ({"optimizer": "adamx"}, "do you mean adam"),
         ({"optimizer": optax.adam(0.1)}, "learning_rate.*no value of any method"),
         ({"methods": ["mesh:data=2,pipe=3"]}, "its axes take 6 devices, and there are 4. Give devices=6"),
-        ({"model": "transformer:width=65536,layers=1"}, r"a step of ring needs .* Take the strategy fsdp"),
+        ({"model": "transformer:width=65536,layers=1"}, r"a step of ring needs .* No mesh of these devices fits"),
     ],
 )
 def test_what_cannot_train_is_refused_before_anything_is_written(values, message, tmp_path):
@@ -262,12 +263,12 @@ def test_what_cannot_train_is_refused_before_anything_is_written(values, message
 
 
 @slow
-def test_activations_that_do_not_fit_do_with_the_accumulation_that_is_named(monkeypatch):
+def test_activations_that_do_not_fit_do_with_the_microbatches_that_are_named(monkeypatch):
     monkeypatch.setattr(_machine, "host_memory", lambda: 2e5)
     options = {"train": "input.txt", "batch_size": 128, "devices": 1, "rounds": 1}
-    with pytest.raises(ValueError, match="Give a larger accumulate"):
+    with pytest.raises(ValueError, match=r"Take mesh:microbatches=\d+, which fits") as refusal:
         compared(["single"], **options)
-    assert compared(["single"], **options, accumulate=16)["single"]["device_bytes"] < 2e5
+    assert compared({"it": re.findall(r"mesh:\w+=\d+", str(refusal.value))[0]}, **options)["it"]["device_bytes"] < 2e5
 
 
 def test_the_characters_of_private_texts_void_a_guarantee():
@@ -291,3 +292,4 @@ def test_two_processes_train_the_strategies_together_or_apart_and_resume(how):
         np.testing.assert_allclose(result[name]["loss"], result["single"]["loss"], rtol=1e-5)
         assert_close(*(experiment.load_model("run", one, seed=1)[1] for one in (name, "single")))
         assert json.loads(Path(f"run/{name}/seed_0/summary.json").read_text())["step_bytes"] > 0
+        assert_close(*(models.pretrained(f"run/{one}/seed_1/model")[1] for one in (name, "single")))

@@ -55,13 +55,13 @@ class Keeper:
     def keep(self, state: Tree, round: int) -> None:
         """Writes the models of a state."""
         run, cell, keeps = self._run, self._cell, self._keeps
-        gathered = functools.cache(functools.partial(self._global_model, state))
+        params = functools.cache(functools.partial(self._global_model, state))
         has_global = self._parts.algorithm.personal is None or cell.declared.global_model
         may_export = keeps is not False and has_global
-        is_exported = may_export and cell.workload.export(run.folder, gathered, is_asked=bool(keeps))
+        is_exported = may_export and cell.workload.export(run.folder, params, is_asked=bool(keeps))
         is_only_copy = keeps is None and cell.workload.keeps_weights and not is_exported
         if keeps or is_only_copy:
-            self._write_arrays(state, gathered)
+            self._write_arrays(state, params)
         if is_only_copy:
             messages.note(f"The trained model is in {run.folder / kept.FILE}, which experiment.load_model reads")
         if cell.workload.keeps_weights and keeps is not False and run.writer:
@@ -85,10 +85,13 @@ class Keeper:
 
     def _global_model(self, state: Tree) -> Tree:
         final_model = extras_of(self._parts).final_model
-        params = self._parts.global_model(state, self._population) if final_model is None else final_model(state)
-        return on_first_host(params) if _processes.count() > 1 else params
+        return self._parts.global_model(state, self._population) if final_model is None else final_model(state)
 
-    def _write_arrays(self, state: Tree, gathered: Callable[[], Tree]) -> None:
+    def _write_arrays(self, state: Tree, params: Callable[[], Tree]) -> None:
+        @functools.cache
+        def gathered() -> Tree:
+            return on_first_host(params()) if _processes.count() > 1 else params()
+
         if not self._run.writer:
             gathered()
             return

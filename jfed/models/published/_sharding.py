@@ -5,6 +5,7 @@ arXiv:1909.08053), the first matrices of a branch are split by outputs and its l
 one all-reduce. Tables of tokens are split by width, since the loss goes through their rows in chunks.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +13,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import messages
+from jfed import _unread, messages
 from jfed._distributed import _explicit, _processes
 from jfed._jax.equality.arrays import fetched
 from jfed.core import Tree
@@ -96,6 +97,27 @@ def on_first_host(tree: Tree) -> Tree:
         return whole if _processes.index() == 0 else None
 
     return jax.tree.map(one, tree)
+
+
+def read_by_first(tree: Tree, function: Callable[[Tree], None]) -> None:
+    """Process 0 calls a function with a tree whose arrays are gathered only when it reads them; all must call this."""
+    leaves, structure = jax.tree.flatten(tree)
+
+    def gathered(number: int) -> np.ndarray:
+        return on_host(leaves[_processes.of_first(number)])
+
+    def unread(number: int, x: Any) -> Any:
+        return x if _processes.is_here(x) else _unread.Unread(x.shape, x.dtype, functools.partial(gathered, number))
+
+    with _processes.in_step("export"):
+        if _processes.index() == 0:
+            try:
+                function(structure.unflatten([unread(number, x) for number, x in enumerate(leaves)]))
+            finally:
+                _processes.of_first(None)
+        else:
+            while (number := _processes.of_first(None)) is not None:
+                on_host(leaves[number])
 
 
 def _same(x: jax.Array) -> jax.Array:

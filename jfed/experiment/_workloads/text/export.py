@@ -1,5 +1,6 @@
 """Writes the language model of a run as a folder that transformers loads."""
 
+import functools
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from jfed.experiment import registry
 from jfed.experiment._workloads import blueprints
 from jfed.experiment._workloads.data import pretrained
 from jfed.experiment._workloads.text.windows import Text
-from jfed.models.published import _as_gpt2
+from jfed.models.published import _as_gpt2, _sharding
 
 
 def write(
@@ -29,7 +30,7 @@ def write(
       model: the workload's.
       blueprint: of that model.
       text: the corpus, for its tokenizer.
-      params: returns the trained ones; all processes of the run call it.
+      params: returns the trained ones where they lie; all processes of the run call it.
       merges: whether LoRA matrices are also written merged into their model.
 
     Returns:
@@ -43,7 +44,14 @@ def write(
     if _processes.by_first("export", lambda: jax.tree.structure(trained) != jax.tree.structure(shapes)):  # type: ignore[operator]
         messages.note(f"The run in {folder} trains other arrays than the model's, so it is not exported.")
         return False
-    for name, save in writers.items() if _processes.index() == 0 else ():
+    if isinstance(model, models.Part) and _processes.count() > 1:  # its matrices are small, and are computed with
+        trained = _sharding.on_first_host(trained)
+    _sharding.read_by_first(trained, functools.partial(_save_all, folder, writers))
+    return True
+
+
+def _save_all(folder: Path, writers: dict[str, Callable], trained: Tree) -> None:
+    for name, save in writers.items():
         if _files.in_bucket(folder):
             with tempfile.TemporaryDirectory() as local:
                 save(Path(local), trained)
@@ -51,7 +59,6 @@ def write(
         else:
             save(folder / name, trained)
         messages.note(f"The trained {name} is in {folder / name}")
-    return True
 
 
 def _writers(model: Any, blueprint: blueprints.Blueprint, text: Text, *, merges: bool) -> dict[str, Callable]:
