@@ -16,6 +16,7 @@ from jfed._distributed import _processes
 from jfed._storage import _cache, _files
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.distributed import batches
 from jfed.experiment.folder import _code, _config, _folder, _repeat, _results
 from jfed.experiment.folder._target import Target
 from jfed.experiment.options import names
@@ -48,6 +49,7 @@ def run(document: Values, given: Values, origin: Path | None, compare: Compare) 
     document, chosen = _overridden(document, given), given.get(KEY)
     every = {name: _options_of(name, document) for name in document[KEY]}
     chosen = _checked_names(list(every) if chosen is None else chosen, document)
+    _reserve_devices([every[name] for name in chosen])
     resumes = any(_is_on(document, name) for name in ("resume", "retrain_changed")) or bool(
         {"job", "seed"} & {*document}
     )
@@ -79,6 +81,16 @@ def run(document: Values, given: Values, origin: Path | None, compare: Compare) 
         with _folder.locked(folder):
             _mark_outdated(folder, versions)
             print(f"\nall tables and figures: {_paper.write_latex(folder)}\n{report.write_page([folder])}")
+
+
+def _reserve_devices(experiments: list[Values]) -> None:
+    """Splits a CPU for the experiment with most devices, before anything starts JAX."""
+    settings = []
+    for options in experiments:
+        counts = options.get("devices")
+        for count in counts if isinstance(counts, list) else [counts]:
+            settings.append({"devices": _by_name.literal(str(count)), "together": _is_on(options, "together")})
+    batches.reserve_devices(settings)
 
 
 def _overridden(document: Values, given: Values) -> Values:
@@ -192,8 +204,8 @@ def _is_on(options: Values, name: str) -> bool:
 
 
 def _writes_nothing(document: Values) -> bool:
-    value = document.get("dry_run")
-    is_dry = _dry_run.is_asked(value[0] if isinstance(value, list) and value else value)
+    values = [own.get("dry_run", document.get("dry_run")) for own in document[KEY].values()]
+    is_dry = all(_dry_run.is_asked(value[0] if isinstance(value, list) and value else value) for value in values)
     return is_dry or _is_on(document, "debug")
 
 

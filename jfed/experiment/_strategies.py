@@ -193,6 +193,7 @@ def mesh(
     """Data, pipeline and tensor parallelism at once, as in mesh:data=2,pipe=2; by default data takes the rest."""
     sizes = _sizes("mesh", workers, data, **({} if pipe is None else {"pipe": pipe}), tensor=tensor)
     share = len(jax.tree.leaves(batch)[0]) // sizes["data"]
+    accumulate = _choosing.dealt_out(accumulate, sizes["data"], share)
     if microbatches is None:
         microbatches = math.gcd(share // accumulate, 4 * pipe if pipe else 1)
     if accumulate > 1 and share % (microbatches * accumulate):
@@ -223,19 +224,19 @@ def mesh(
 def auto(
     loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
 ) -> Algorithm:
-    """The mesh with the shortest predicted step among those that fit, in at least `accumulate` microbatches."""
+    """The mesh with the shortest predicted step among those that fit; `accumulate` is that of `mesh`."""
     choice = chosen(loss, optimizer, model, workers, batch, accumulate)
     if choice is None:
         raise ValueError(f"compare(auto): the model is too large. {_choosing.fix(None)}.")
-    return mesh(loss, optimizer, model, workers, batch, **choice.options())
+    return mesh(loss, optimizer, model, workers, batch, accumulate=accumulate, **choice.options())
 
 
 def chosen(
     loss: Callable, optimizer: _Optimizer, model: Any, workers: int, batch: Tree, accumulate: int = 1
 ) -> _choosing.Choice | None:
     """The values of `mesh` that `auto` takes; None if no plan fits."""
-    make = functools.partial(mesh, loss, optimizer, model, workers, batch)
-    return _choosing.fastest(make, loss, optimizer, model, batch, devices=workers, microbatches=accumulate)
+    make = functools.partial(mesh, loss, optimizer, model, workers, batch, accumulate=accumulate)
+    return _choosing.fastest(make, loss, optimizer, model, batch, devices=workers, accumulate=accumulate)
 
 
 def _is_bound_by_latency(model: Any) -> bool:

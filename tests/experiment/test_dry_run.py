@@ -3,7 +3,10 @@
 import functools
 import itertools
 import json
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import jax
@@ -65,7 +68,8 @@ def test_a_frozen_model_stays_unread_and_counts_as_it_would_lie(capsys, monkeypa
     models.save_pretrained("frozen", model, params, tokenizer=tiny_models.FOLDER / "llama")
     read, whole = [], _unread.Unread.__array__
     monkeypatch.setattr(_unread.Unread, "__array__", lambda x, *a, **k: read.append(x.ndim) or whole(x, *a, **k))
-    run.compare(["ring", "fsdp"], "frozen", "tokens.npy", lora=1, dry_run="a100", **OPTIONS)
+    for name in ("ring", "fsdp"):
+        run.compare([name], "frozen", "tokens.npy", lora=1, dry_run="a100", **OPTIONS)
     text = capsys.readouterr().out
     assert set(read) == {1}
     assert [sizes_in(text, name)[0] / weights for name in ("ring", "fsdp")] == pytest.approx([1, 0.25], rel=0.1)
@@ -196,6 +200,34 @@ def test_a_column_that_no_run_will_have_is_refused_before_training():
 @pytest.mark.parametrize("name", cases("ring", further=["fsdp", "diloco", "diloco:workers=1", "asynchronous"]))
 def test_a_column_that_a_run_has_is_not_refused(name):
     result = run.compare({"it": name}, "config.json", "tokens.npy", **OPTIONS | {"devices": 2, "length": 4})
-    declared = _OnDevices.columns(None)
+    declared = _OnDevices.columns(None, getattr(_strategies, name.partition(":")[0]))
     assert set(result["it"]) - declared <= {"loss", "accuracy", "perplexity"}
-    assert name == "asynchronous" or declared <= set(result["it"])
+    assert declared <= set(result["it"])
+
+
+@pytest.mark.parametrize("method", cases(further=["fsdp", "diloco:workers=1,fsdp=true"]))
+def test_a_frozen_model_that_a_run_would_load_whole_counts_so_and_is_not_drawn(method, capsys):
+    Path("config.json").write_text(json.dumps(LLAMA | {"hidden_size": 2**15, "intermediate_size": 2**15}))
+    run.compare({"it": method}, "config.json", "tokens.npy", lora=1, dry_run="h100", **OPTIONS)
+    assert sizes_in(capsys.readouterr().out, "it")[0] == pytest.approx(1.25 * 4 * 2 * 7 * 2**30, rel=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [2, 4])
+def test_the_plan_that_is_named_can_be_written_out_beside_accumulation(batch_size, capsys):
+    options = OPTIONS | {"batch_size": batch_size, "gradient_accumulation_steps": 4, "dry_run": "t4"}
+    run.compare({"it": "auto"}, "config.json", "tokens.npy", **options)
+    chosen = capsys.readouterr()
+    run.compare({"it": re.findall(r"that fits is (\S+)", chosen.err)[0]}, "config.json", "tokens.npy", **options)
+    assert capsys.readouterr().out == chosen.out
+
+
+@pytest.mark.slow
+def test_the_experiments_of_a_file_get_their_virtual_devices_and_write_nothing_if_all_are_dry():
+    experiments = {"one": {"methods": ["ring"], "dry_run": "t4"}, "two": {"methods": ["fsdp"], "dry_run": "v4"}}
+    shared = {"data": "tokens.npy", "model": "config.json", "length": 8, "devices": 2}
+    Path("paper.yaml").write_text(json.dumps(shared | {"experiments": experiments}))
+    env = {name: x for name, x in os.environ.items() if name not in ("XLA_FLAGS", "JAX_NUM_CPU_DEVICES")}
+    line = [sys.executable, *"-m jfed compare --config paper.yaml --out run".split()]
+    shown = subprocess.run(line, env=env, check=True, capture_output=True, text=True).stdout
+    assert re.search(r"for t4.*ring +2 .*for v4.*fsdp +2 ", shown, re.DOTALL) and not Path("run").exists()

@@ -171,7 +171,14 @@ def _for_graph(model: Any, graph: Any, y: Any, *, regression: bool) -> Blueprint
     return plan
 
 
-def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None, *, is_split: bool = False) -> Any:
+def built(
+    plan: Blueprint,
+    own_model: Any = None,
+    converted: dict | None = None,
+    *,
+    is_split: bool = False,
+    is_dry: bool = False,
+) -> Any:
     """Makes the model of a blueprint.
 
     Args:
@@ -179,6 +186,7 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None,
       own_model: the user's model, if the blueprint names none.
       converted: keeps models from PyTorch for the next call, since their graphs take seconds to export.
       is_split: whether only `on_mesh` will run it, so that its frozen matrices can stay in their files.
+      is_dry: whether nothing will run it.
 
     Returns:
       The model, with its precision and standardisation.
@@ -195,9 +203,8 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None,
             "with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
         )
     if plan.lora is not None:
-        is_unread = isinstance(model, models.Pretrained) and "params" not in vars(model)
-        if is_split and is_unread and pretrained.is_name(plan.name):
-            model = dataclasses.replace(model, params=_unread.matrices_of(model.init) or model.params)
+        if isinstance(model, models.Pretrained) and "params" not in vars(model):  # none are loaded or drawn yet
+            model = _with_unread_params(model, is_split=is_split, is_dry=is_dry)
         frozen = model.params if isinstance(model, models.Pretrained) else model.init(jax.random.key(0))
         model = models.lora(model, frozen, rank=plan.lora, alpha=2.0 * plan.lora)
     model = models.mixed_precision(model, plan.precision)
@@ -210,6 +217,15 @@ def built(plan: Blueprint, own_model: Any = None, converted: dict | None = None,
     if plan.of_images and not normalises_itself(model):
         return models.standardised(model, 0.0, 1.0)  # not all models divide bytes by 255
     return model
+
+
+def _with_unread_params(model: models.Pretrained, *, is_split: bool, is_dry: bool) -> models.Pretrained:
+    """Leaves the matrices of a frozen model in their files where that can be; a dry run draws none either."""
+    params = _unread.matrices_of(model.init) if is_split or is_dry else None
+    if params is None and is_dry:
+        shapes = jax.eval_shape(model.init, jax.random.key(0))
+        params = jax.tree.map(lambda x: _unread.Unread(x.shape, x.dtype, lambda: np.zeros(x.shape, x.dtype)), shapes)
+    return model if params is None else dataclasses.replace(model, params=params)
 
 
 def usual_name(train: Tree) -> str:

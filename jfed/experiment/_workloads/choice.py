@@ -77,7 +77,8 @@ class Workloads:
         self._memo, self._models = Memo(), [level.get("model") for level in levels]
         self._arguments = set().union(*map(_by_name.taken_by, levels))
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
-        self._is_split = is_dry or all(batches.splits_model(level["method"]) for level in levels if "method" in level)
+        self._is_dry = is_dry
+        self._is_split = all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         batches.reserve_devices(settings)
 
@@ -234,6 +235,7 @@ class Workloads:
             memo=self._memo,
             tunes_on_given=tunes and labels.leaf(options.get("validation")) is not None,
             is_split=self._is_split,
+            is_dry=self._is_dry,
         )
         workload = self._memo.once(("workload", *request), lambda: self._new(request))
         return self._memo.once(("pooled", workload), workload.pooled) if pooled else workload

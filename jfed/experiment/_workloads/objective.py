@@ -141,7 +141,9 @@ def input_moments(request: Request, train: Tree) -> list[list[float]]:
 def model_of(request: Request, blueprint: Blueprint) -> Any:
     """The model of a blueprint; PyTorch modules are converted once for all workloads."""
     converted: dict = request.memo.once(("converted",), dict)
-    return blueprints.built(blueprint, request.options["model"], converted, is_split=request.is_split)
+    return blueprints.built(
+        blueprint, request.options["model"], converted, is_split=request.is_split, is_dry=request.is_dry
+    )
 
 
 def loss_and_metrics(request: Request, model: Any, blueprint: Blueprint, task: Task) -> tuple[Callable, Callable]:

@@ -38,6 +38,7 @@ class Request(NamedTuple):
     memo: Memo
     tunes_on_given: bool = False  # whether hyperparameters are tuned on examples that are given as `validation`
     is_split: bool = False  # whether no method of the call needs the whole model on a device
+    is_dry: bool = False  # whether nothing is run
 
     @property
     def values(self) -> Values:

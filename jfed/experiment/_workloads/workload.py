@@ -303,8 +303,8 @@ class Workload:
             "metrics": json.dumps(scored.shown) if scored.shown else "",
         }
 
-    def columns(self) -> Set[str] | None:
-        """All that its runs may record beside their metrics; None if only training shows that."""
+    def columns(self, method: Callable) -> Set[str] | None:
+        """All that the runs of a method may record beside their metrics; None if only training shows that."""
         return None
 
     def stated(self) -> Set[str]:

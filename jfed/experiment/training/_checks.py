@@ -141,7 +141,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
 
 def check_columns(asked: Sequence[str], cells: Sequence[Cell], traces: Iterable[Traced]) -> None:
     """Refuses a column of the table that no run will have, if the workloads of all cells know their columns."""
-    of_workloads = [None if cell.summarise else cell.workload.columns() for cell in cells]
+    of_workloads = [None if cell.summarise else cell.workload.columns(cell.method) for cell in cells]
     if any(own is None for own in of_workloads):
         return
     measured = {name for own in (*of_workloads, *(trace.evaluated for trace in traces)) for name in own or ()}

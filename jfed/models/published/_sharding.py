@@ -112,7 +112,7 @@ def read_by_first(tree: Tree, function: Callable[[Tree], None]) -> None:
     with _processes.in_step("export"):
         if _processes.index() == 0:
             try:
-                function(structure.unflatten([unread(number, x) for number, x in enumerate(leaves)]))
+                function(jax.tree.unflatten(structure, [unread(number, x) for number, x in enumerate(leaves)]))
             finally:
                 _processes.of_first(None)
         else:

@@ -9,6 +9,7 @@ Notation: n devices, of which d lie along the axis "data", p along "pipe" and t 
 import functools
 import inspect
 import itertools
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -29,11 +30,16 @@ class Choice(NamedTuple):
     pipe: int
     tensor: int
     fsdp: bool
-    microbatches: int
+    microbatches: int  # all of a step
+    accumulate: int = 1  # the factor of these that the comparison adds
 
     def options(self) -> dict[str, Any]:
         """Its keyword arguments, without those that change nothing."""
-        return {name: x for name, x in self._asdict().items() if x is True or x > 1} or {"data": 1}
+        axes = {"data": self.data, "pipe": self.pipe, "tensor": self.tensor, "fsdp": self.fsdp}
+        options = {name: x for name, x in axes.items() if x is True or x > 1}
+        if self.microbatches > self.accumulate or self.pipe > 1:
+            options["microbatches"] = self.microbatches // self.accumulate
+        return options or {"data": 1}
 
     def __str__(self) -> str:
         """As a comparison names it."""
@@ -52,7 +58,7 @@ class _Job(NamedTuple):
     state: int  # the same with the optimizer's state
     examples: int  # of a step
     devices: int
-    microbatches: int  # the fewest
+    accumulate: int  # as the comparison has it
     accelerator: Accelerator
 
 
@@ -73,7 +79,7 @@ def fastest(
     batch: Tree,
     *,
     devices: int,
-    microbatches: int,
+    accumulate: int,
 ) -> Choice | None:
     """Searches the meshes of some devices, with and without FSDP, and the numbers of microbatches.
 
@@ -84,7 +90,7 @@ def fastest(
       model: likewise.
       batch: the shapes for a step.
       devices: n.
-      microbatches: the fewest to try.
+      accumulate: the microbatches that `make` multiplies those of a choice by, as in `dealt_out`.
 
     Returns:
       The choice; None if no plan fits.
@@ -92,7 +98,7 @@ def fastest(
     params = jax.eval_shape(model.init, jax.random.key(0))
     state = params, jax.eval_shape(optimizer.init, params)
     sizes = tree.nbytes(params), tree.nbytes(state), len(jax.tree.leaves(batch)[0])
-    job = _Job(*sizes, devices, microbatches, accelerator_for(devices))
+    job = _Job(*sizes, devices, accumulate, accelerator_for(devices))
     known = _chosen.setdefault(loss, {}) if hasattr(loss, "__weakref__") or inspect.isfunction(loss) else {}
     key = job, tuple(x.shape for x in jax.tree.leaves(batch))
     if key not in known:
@@ -100,6 +106,11 @@ def fastest(
         if known[key] is not None:
             messages.note(f"the fastest plan that fits is {known[key]}")
     return known[key]
+
+
+def dealt_out(accumulate: int, data: int, share: int) -> int:
+    """The microbatches of a device with `share` examples; if d devices cannot share each, they are dealt out."""
+    return accumulate // math.gcd(accumulate, data) if share % accumulate else accumulate
 
 
 def fix(choice: Choice | None) -> str:
@@ -134,9 +145,10 @@ def _choices(job: _Job) -> Iterator[Choice]:
         if rest or tensor > job.accelerator.together or job.examples % data:
             continue
         share = job.examples // data
-        numbers = [number for number in _divisors(share) if number >= min(job.microbatches, share)]
+        accumulate = dealt_out(job.accumulate, data, share)
+        numbers = [number for number in _divisors(share) if number % accumulate == 0]
         for fsdp, microbatches in itertools.product((False, True) if data > 1 else (False,), numbers):
-            yield Choice(data, pipe, tensor, fsdp, microbatches)
+            yield Choice(data, pipe, tensor, fsdp, microbatches, accumulate)
 
 
 def _divisors(n: int) -> list[int]:
@@ -185,7 +197,7 @@ def _may_fit(job: _Job, choice: Choice, trials: list[_Trial]) -> bool:
 
 def _least_seconds(job: _Job, choice: Choice, trials: list[_Trial]) -> float:
     """The computation of the plans so far, an even pipeline's bubble, and the messages of the gradient and layers."""
-    data, pipe, tensor, fsdp, microbatches = choice
+    data, pipe, tensor, fsdp, microbatches, _ = choice
     computing = min((trial.time.computing for trial in trials), default=1e3)  # at first, so that bubbles count most
     passes = 2 * (microbatches if fsdp and pipe == 1 else 1)
     of_gradient = passes * (1 - 1 / data) * job.model / (pipe * tensor)

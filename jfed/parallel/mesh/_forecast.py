@@ -83,8 +83,9 @@ class Forecast:
       step: what a call of its round needs, which reuses the memory of the state.
     """
 
-    def __init__(self, method: Algorithm, model: Any, batch: Tree):
-        """Traces one call of the round, on the shapes of its batch."""
+    def __init__(self, method: Algorithm, model: Any, batch: Tree, *, beside: int = 0):
+        """Traces one call of the round on the shapes of its batch; the first device holds `beside` further bytes."""
+        self._beside = beside
         key = jax.eval_shape(jax.random.key, 0)
         self.method, self.batch, self._training = method, batch, _declaration.of(method).on_mesh
         self._params = jax.eval_shape(model.init, key)
@@ -97,13 +98,13 @@ class Forecast:
 
     def phases(self, evaluate: Callable[[Tree], Tree]) -> dict[str, Need]:
         """The needs from loading to export, for an evaluation of a state."""
-        held = self.step.held
+        held = self.step.held + self._beside
         evaluation, _, sharing = _of_a_device(jax.make_jaxpr(evaluate)(self.state))
         in_evaluation = _buffers.temporary_bytes(evaluation, [False] * len(evaluation.out_avals)) // sharing
         model, copies = self._copies()
         return {
             "loading": Need(held + model),
-            "training": self.step,
+            "training": Need(held, self.step.temporary),
             "evaluation": Need(held + model, in_evaluation),
             "checkpoint": Need(held + copies),
             "export": Need(held + model),
@@ -122,10 +123,11 @@ class Forecast:
         rate = _OF_PEAK * (accelerator.peak if _has_products_in_16_bits(jaxpr) else accelerator.peak_in_float32)
         if self._training is not None:
             return self._time_of_plan(self._training, accelerator, rate)
-        sent = None
+        sent, waits = None, 0
         if self.devices > 1 and self._sharing == 1:  # else they are simulated, or a compiler adds the messages
-            sent = float(count._with_busiest_branches(self._round.jaxpr).sent.max(initial=0))
-        sending = {"data": (sent or 0) / bandwidth(accelerator, self.devices, inner=1)}
+            counted = count._with_busiest_branches(self._round.jaxpr)
+            sent, waits = float(counted.sent.max(initial=0)), counted.rounds or 0
+        sending = {"waiting": waits * _LATENCY, "data": (sent or 0) / bandwidth(accelerator, self.devices, inner=1)}
         return Time(_flops(jaxpr) / self._sharing / rate, 0.0, sending, sent)
 
     def _time_of_plan(self, training: Training, accelerator: Accelerator, rate: float) -> Time:

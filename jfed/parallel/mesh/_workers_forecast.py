@@ -23,8 +23,9 @@ from jfed.parallel.mesh._forecast import Forecast, Need, Time
 class WorkersForecast(Forecast):
     """The needs of a round that is several programs: the local step, and what the workers exchange."""
 
-    def __init__(self, method: Algorithm, model: Any, batch: Tree):
-        """Traces each of them, for a round whose batch has these shapes."""
+    def __init__(self, method: Algorithm, model: Any, batch: Tree, *, beside: int = 0):
+        """Traces each of them, for a round whose batch has these shapes; `beside` is as in `Forecast`."""
+        self._beside = beside
         pieces = _declaration.of(method).local_round
         self._local, team, key = pieces.local, pieces.local.team, jax.eval_shape(jax.random.key, 0)
         own_batch = jax.tree.map(

@@ -14,13 +14,14 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _validate, declare, mesh, messages, tree
+from jfed import _machine, _marks, _unread, _validate, declare, mesh, messages, tree
 from jfed._distributed import _processes, _virtual
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _local_strategies, _strategies, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import examples
+from jfed.experiment._workloads.data import pretrained
 from jfed.experiment._workloads.distributed import costs, memory, placing
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.request import Request
@@ -38,7 +39,9 @@ OPTIONS = ("devices", "together")
 
 _OF_CLIENTS = ("partition", "num_clients", "problem", *names("scenario"))
 _OF_OPTIMIZER = ("momentum", "weight_decay", "clip", *OPTIMIZER, "warmup", "lr_schedule")
-_OF_SEVERAL_AXES = (_strategies.tensor, _strategies.pipeline, _strategies.mesh)  # not all of which divide a batch
+# Not all axes of these divide a batch.
+_OF_SEVERAL_AXES = (_strategies.tensor, _strategies.pipeline, _strategies.mesh, _strategies.auto)
+_ACCUMULATE = "accumulate as given"  # a value that no function can name
 _FUNCTIONS = ("all_reduce", "schedule")  # the values of a strategy that may be names
 _OF_STATISTICS = (
     "BatchNorm normalises over each microbatch; over a device's share of the batch in an all-reduce, a parameter "
@@ -59,10 +62,12 @@ class Distributed(examples.Examples):
     Attributes:
       devices: n.
       is_together: whether these are the devices of several processes.
+      has_frozen_in_files: whether a run would read the matrices of a frozen model straight into their shards.
     """
 
     devices: int
     is_together: bool
+    has_frozen_in_files: bool = False
 
     def defaults(self, declared: declare.Method) -> Values:
         """The devices, the sampler, and the shapes of a batch; a user's strategy takes the sizes of jfed's too."""
@@ -82,6 +87,7 @@ class Distributed(examples.Examples):
         accumulate = self._on_each_device(values.get("accumulate"), values["batch_size"], values["method"])
         loss = _recipe.accumulating(values["loss"], accumulate)
         named |= {"accumulate": accumulate or 1} if "accumulate" in takes else {"loss": loss}
+        named[_ACCUMULATE] = values.get("accumulate") or 1
         return values | named | ({"optimizer": _optimizer_of(values["work"])} if "optimizer" in takes else {})
 
     def _on_each_device(self, accumulate: Any, batch_size: Any, method: Callable) -> Any:
@@ -131,11 +137,13 @@ class Distributed(examples.Examples):
 
         def forecast_fn() -> Forecast:
             kind = WorkersForecast if placing.planned_workers(step) else Forecast
-            return kind(step, self.model, self._shapes_of_batch(values["batch_size"] * at_once))
+            batch = self._shapes_of_batch(values["batch_size"] * at_once)
+            return kind(step, self.model, batch, beside=self._bytes_held_whole(step))
 
         def choose_fn() -> Choice | None:
             batch = self._shapes_of_batch(values["batch_size"])
-            return _strategies.chosen(values["loss"], _optimizer_of(values["work"]), self.model, self.devices, batch)
+            job = values["loss"], _optimizer_of(values["work"]), self.model, self.devices, batch
+            return _strategies.chosen(*job, accumulate=values.get(_ACCUMULATE, 1))
 
         def check_fn() -> None:
             memory.check_strategy(_by_name.name_of(values["method"]), forecast_fn(), choose_fn)
@@ -150,6 +158,13 @@ class Distributed(examples.Examples):
         if not _by_name.declaration(values["method"]).before_test:
             extras["final_model"] = functools.partial(placing.final_model, step)
         return with_extras(in_rounds, **extras)
+
+    def _bytes_held_whole(self, step: Algorithm) -> int:
+        """What the first device holds beside the state of a strategy, since it is loaded there."""
+        is_split = placing.plan_of(step, self.model) is not None or placing.planned_workers(step)
+        frozen = getattr(self.model, "frozen", ()) if is_split and not self.has_frozen_in_files else ()
+        is_given = self.start is not None or origin_of(self.model) is not None
+        return tree.nbytes([frozen, jax.eval_shape(self.model.init, jax.random.key(0)) if is_given else ()])
 
     def _stepwise(self, step: Algorithm, values: Values, at_once: int) -> Stepwise | None:
         """What runs the calls of a strategy one by one, if its batches come from the host."""
@@ -198,7 +213,7 @@ def is_strategy(method: Callable) -> bool:
 
 def splits_model(method: Callable) -> bool:
     """Whether a method is one of jfed's strategies that run a model only by a plan of `on_mesh`."""
-    return _marks.behind_partial(method) in (*_OF_SEVERAL_AXES, _strategies.fsdp, _strategies.auto)
+    return _marks.behind_partial(method) in (*_OF_SEVERAL_AXES, _strategies.fsdp)
 
 
 def reserve_devices(settings: Sequence[Values]) -> None:
@@ -249,6 +264,8 @@ def workload(request: Request) -> Distributed:
     fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
     fields |= {"reads": plain.reads | {*OPTIONS}, "refuses": _REFUSED, "fills_devices": True, "keeps_optimizer": True}
     fields["optional"] = frozenset({"uplink"})  # which applies to the strategies that send gradients
+    is_unread = any(isinstance(x, _unread.Unread) for x in jax.tree.leaves(getattr(plain.model, "frozen", ())))
+    fields["has_frozen_in_files"] = request.is_split and is_unread and pretrained.is_name(plain.blueprint.name)
     return Distributed(**fields, devices=devices, is_together=is_together).pooled()  # type: ignore[return-value]
 
 

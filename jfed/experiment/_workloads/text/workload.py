@@ -20,7 +20,7 @@ from jfed import _marks, _validate, data, declare, parallel
 from jfed._distributed import _processes
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Sampler, Tree
-from jfed.experiment import _by_name
+from jfed.experiment import _by_name, _strategies
 from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads import examples, objective
@@ -163,10 +163,11 @@ class _OnDevices(_Language, batches.Distributed):
             return local_steps.LocalSteps(step, pieces, calls=calls, tokens=tokens // at_once, rate_at=rate_at)
         return Stepwise(step, calls=values["local_steps"] // at_once, steps=at_once, tokens=tokens, rate_at=rate_at)
 
-    def columns(self) -> Set[str]:
-        """Those of the rows, and the costs of a step."""
+    def columns(self, method: Callable) -> Set[str]:
+        """Those of the rows, and the costs of a step; an asynchronous server has no gradient of a whole batch."""
+        lacking = {"gradient_norm"} if method is _strategies.asynchronous else set()
         of_links = {f"{name}_{link}" for name in ("step_seconds", "seconds_on") for link in costs.LINKS}
-        return {*_OF_A_ROW, *_TOTALS, *_OF_A_STEP, *of_links}
+        return {*_OF_A_ROW, *_TOTALS, *_OF_A_STEP, *of_links} - lacking
 
     def _throughput(self, examples: int) -> Throughput:
         with _processes.seen(self.is_together):
