@@ -82,11 +82,12 @@ def test_the_recipe_of_llm_c_has_the_curve_of_a_loop_in_pytorch():
         loss = functional.cross_entropy(module(x[rows]).logits.flatten(0, 1), y[rows].flatten())
         optimizer.zero_grad()
         loss.backward()
-        norms.append(torch.nn.utils.clip_grad_norm_(module.parameters(), 1.0).item())
+        norms.append(torch.cat([x.grad.double().flatten() for x in module.parameters()]).norm().item())
+        torch.nn.utils.clip_grad_norm_(module.parameters(), 1.0)
         optimizer.step()
         schedule.step()
         losses.append(loss.item())
     _, found, found_norms = np.loadtxt("run/fsdp/steps.csv", delimiter=",", skiprows=1).T
-    np.testing.assert_allclose(found_norms, norms, rtol=1e-4)
+    np.testing.assert_allclose(found_norms, norms, rtol=2e-5)
     print(np.abs(found - losses).max(), losses[0] - losses[-1])
     assert np.abs(found - losses).max() < 1e-5 < 0.05 < losses[0] - losses[-1]
