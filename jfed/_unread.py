@@ -48,6 +48,16 @@ class Unread:
         return int(np.prod(self.shape))
 
 
+def held(values: np.ndarray) -> Unread:
+    """An array on the host, which so reaches its shards without passing through one device."""
+    return Unread(values.shape, values.dtype, lambda: values)
+
+
+def is_small(nbytes: int) -> bool:
+    """Whether a model of this size is better held whole than placed or read an array at a time."""
+    return nbytes < _SMALL
+
+
 def array(source: Unread) -> jax.Array:
     """Reads an array onto the default device; under `jax.jit` it becomes a constant of the program."""
     return _primitive.bind(source=source)
@@ -85,7 +95,7 @@ def placed(init: Callable[[jax.Array], Tree], key: jax.Array, shardings: Tree) -
     """
     program, shapes = jax.make_jaxpr(init, return_shape=True)(key)
     sources = sources_in(program)
-    if (tree.nbytes(shapes) < _SMALL and not sources) or tree.nbytes(program.consts) > _SMALL:
+    if (is_small(tree.nbytes(shapes)) and not sources) or tree.nbytes(program.consts) > _SMALL:
         return init(key)
     results, places = program.jaxpr.outvars, jax.tree.leaves(shardings)
     stored = {i: sources[v] for i, v in enumerate(results) if not isinstance(v, Literal) and v in sources}

@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, models
+from jfed import _marks, _origins, _unread, models
 from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
@@ -68,6 +68,8 @@ def described(value: Any, seen: frozenset[int] = frozenset()) -> Any:
     """A value as JSON; `seen` are the values that hold it."""
     if value is None or isinstance(value, str | bool | int | float):
         return value
+    if isinstance(value, _unread.Unread):
+        return described(np.asarray(value))
     if isinstance(value, jax.Array | np.ndarray | np.generic):
         is_number = value.size == 1 and not jnp.issubdtype(value.dtype, jax.dtypes.extended)
         return value.item() if is_number else arrays.checksum(value)

@@ -5,9 +5,12 @@ global model and under `ID/PATH` for the model of a client. 16-bit floats are st
 beside it says how the model was built when these were trained.
 """
 
+import contextlib
+import functools
 import json
 import os
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, declare, tree
+from jfed import _offload, _unread, declare, tree
 from jfed._jax.equality.arrays import fetched
 from jfed._storage import _files, _snapshots
 from jfed.core import Population, Tree
@@ -69,20 +72,44 @@ def read_blueprint(folder: Path) -> Blueprint | None:
     return Blueprint(**_files.read_json(folder / _BLUEPRINT)) if (folder / _BLUEPRINT).exists() else None
 
 
-def read_global(path: Path) -> dict[str, np.ndarray]:
-    """The parameters of the global model in a file, by path."""
-    try:
-        arrays = _read(path, _GLOBAL)
-    except (OSError, ValueError, TypeError, EOFError, zipfile.BadZipFile) as error:
-        raise ValueError(f"{path}: it is no file of models that a comparison has kept ({error}).") from None
+def read_global(path: Path) -> dict[str, _unread.Unread]:
+    """The parameters of the global model in a file, by path; those of a large model on a disk stay there."""
+    with _opened(path) as archive:
+        names = _names_of(archive, _GLOBAL)
+        size = sum(archive.zip.getinfo(f"{name}.npy").file_size for name in names.values())
+        is_held = _unread.is_small(size) or _files.in_bucket(path)
+        arrays = {}
+        for parameter, name in names.items():
+            values = archive[name]  # which also finds damage before anything trains
+            in_file = _unread.Unread(values.shape, values.dtype, functools.partial(_read_one, path, name))
+            arrays[parameter] = _unread.held(values) if is_held else in_file
     if not arrays:
         raise ValueError(f"{path}: it has no global model. Take a method that has one, such as fedavg.")
     return arrays
 
 
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    try:
+        with path.open("rb") as stream, np.load(stream) as archive:
+            yield archive
+    except (OSError, ValueError, TypeError, KeyError, EOFError, zipfile.BadZipFile) as error:
+        raise ValueError(f"{path}: it is no file of models that a comparison has kept ({error}).") from None
+
+
+def _names_of(archive: Any, owner: str) -> dict[str, str]:
+    """`path of a parameter -> name of its array`, for the global model or that of a client."""
+    return {name.removeprefix(f"{owner}/"): name for name in archive.files if name.startswith(f"{owner}/")}
+
+
 def _read(path: Path, owner: str) -> dict[str, np.ndarray]:
-    with path.open("rb") as stream, np.load(stream) as arrays:
-        return {name.removeprefix(f"{owner}/"): arrays[name] for name in arrays.files if name.startswith(f"{owner}/")}
+    with _opened(path) as archive:
+        return {parameter: archive[name] for parameter, name in _names_of(archive, owner).items()}
+
+
+def _read_one(path: Path, name: str) -> np.ndarray:
+    with _opened(path) as archive:
+        return archive[name]
 
 
 def load_model(

@@ -187,7 +187,7 @@ def on_fullest_device(arrays):
 def test_a_device_holds_its_share_of_a_worker_between_rounds_and_within_one(split):
     model = models.transformer(24, width=32, layers=4, heads=4, context=6)
     method = strategy("diloco", model, workers=2, **split)
-    state, share = placing.first_state(method, model, KEY), tree.nbytes(jax.eval_shape(model.init, KEY)) / 4
+    state, share = placing.first_state(method, model, model.init, KEY), tree.nbytes(jax.eval_shape(model.init, KEY)) / 4
     midround = jax.jit(_declaration.of(method).local_round.begin)(state, KEY)
     assert on_fullest_device(state) < 1.3 * 4 * share  # the model, the outer momentum, and Adam's two
     assert on_fullest_device(midround) < 1.3 * 5 * share

@@ -37,7 +37,7 @@ def bytes_by_device(older):
     return [sum(buffers.values()) for buffers in held.values()]
 
 
-@pytest.mark.parametrize("start", cases("pretrained", further=["from scratch", "resumed", "LoRA", "tuned"]))
+@pytest.mark.parametrize("start", cases("pretrained", further=["from scratch", "resumed", "LoRA", "tuned", "kept"]))
 def test_no_device_holds_more_than_its_share_in_any_phase(start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for module, name in ((_unread, "_SMALL"), (shards, "_FILE"), (_beginning, "_LARGE")):
@@ -49,7 +49,10 @@ def test_no_device_holds_more_than_its_share_in_any_phase(start, tmp_path, monke
     name = str(folder / "config.json" if start == "from scratch" else folder)
     if start == "resumed":
         run.compare(["fsdp"], name, "tokens.npy", **OPTIONS | {"rounds": 1})
-    options = {"LoRA": {"lora": 1}, "tuned": {"tune": {"learning_rate": [0.01, 0.001]}}}.get(start, {})
+    if start == "kept":
+        np.savez("models.npz", **{f"global/{path}": x for path, x in tree.by_path(model.init(KEY)).items()})
+    tuned = {"tune": {"learning_rate": [0.01, 0.001]}}
+    options = {"LoRA": {"lora": 1}, "tuned": tuned, "kept": {"start_from": "models.npz"}}.get(start, {})
     older, fullest = {id(x): x for x in jax.live_arrays()}, {}
 
     def watch(home, name):
@@ -160,6 +163,35 @@ def test_a_frozen_model_from_its_files_trains_and_merges_as_a_loaded_one(method,
     run.compare({"it": method, "ring": "ring"}, train="tokens.npy", **options | {"out": "loaded"})
     for file in ("model/model.safetensors", "adapter/adapter_model.safetensors"):
         assert len({Path(out, "it", file).read_bytes() for out in ("run", "continued", "loaded")}) == 1
+
+
+@pytest.mark.parametrize(("method", "options"), cases(further=[("fsdp", {"lora": 2}), ("single", {})]))
+def test_a_run_does_not_resume_from_other_pretrained_weights_in_the_same_folder(method, options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    np.save("tokens.npy", np.arange(900) % 20)
+    folder, (model, params) = tiny_models.copied(tmp_path, "gpt2"), tiny_models.load("gpt2")
+    options = OPTIONS | options | {"devices": 2, "resume": True}
+    run.compare([method], str(folder), "tokens.npy", **options | {"rounds": 1})
+    params["block_0"]["mlp_in"]["bias"] += 1e-3
+    models.save_pretrained(folder, model, params)
+    with pytest.raises(ValueError, match="the weights in the folder of its pretrained model"):
+        run.compare([method], str(folder), "tokens.npy", **options)
+
+
+@pytest.mark.slow
+def test_a_split_model_starts_from_the_values_in_a_kept_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(_unread, "_SMALL", 100)
+    np.save("tokens.npy", np.arange(900) % 20)
+    params = jax.tree.map(lambda x: 1.5 * x, tiny_models.load("llama")[1])
+    np.savez("models.npz", **{f"global/{path}": x for path, x in tree.by_path(params).items()})
+    options = OPTIONS | {"devices": 2, "model": str(tiny_models.FOLDER / "llama"), "train": "tokens.npy"}
+    losses = [
+        run.compare([method], start_from=start, **options | {"out": method})[method]["loss"]
+        for method, start in (("fsdp", "models.npz"), ("single", params), ("ring", None))
+    ]
+    np.testing.assert_allclose(losses[0], losses[1], rtol=1e-5)
+    assert not np.allclose(losses[0], losses[2], rtol=1e-3)
 
 
 @pytest.mark.slow

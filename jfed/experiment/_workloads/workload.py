@@ -42,7 +42,7 @@ class Extras:
       choose: returns the fastest plan of `on_mesh` that fits in its place, or None.
       steps_at_once: those for which a round calls its strategy once.
       stepwise: runs these calls one by one, if its runs stream their batches.
-      first_state: `key of the model -> state`, if it makes the model where the state needs it.
+      first_state: `(init of the model, its key) -> state`, if it makes the model where the state needs it.
       final_model: `state -> params` that may share the state's memory, if `global_model` would copy them.
     """
 
@@ -53,7 +53,7 @@ class Extras:
     choose: Callable[[], Any] | None = None
     steps_at_once: int = 1
     stepwise: Any = None
-    first_state: Callable[[jax.Array], Tree] | None = None
+    first_state: Callable[[Callable, jax.Array], Tree] | None = None
     final_model: Callable[[Tree], Tree] | None = None
 
 
@@ -125,6 +125,7 @@ class Origin(NamedTuple):
     """The trained model from which the runs of a workload start."""
 
     name: str  # for the caption
+    params: Callable[[int], Tree]  # of a seed, with `Unread` arrays
     checksum: str = ""  # of that of seed 0
     is_by_seed: bool = False  # whether each seed has its own
     config: Mapping[str, Any] = {}  # of the cell that has trained it, if that is known

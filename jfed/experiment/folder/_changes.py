@@ -117,6 +117,8 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     changes += [f"the clients of seed {seed}" for seed in seeds]
     if changes or is_same_program:
         return changes
+    if old.weights not in ("", new.weights):
+        return ["the weights in the folder of its pretrained model"]
     return _of_code(cell, old, new) or ["the shapes of its state"] * (not _has_same_shapes(old, new))
 
 

@@ -33,6 +33,7 @@ from jfed.experiment import _described, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment._workloads.data import pretrained
 from jfed.experiment.cell import STRUCTURE, Cell
 from jfed.experiment.folder import _logs, _revisions, _untraced, _user_code
 from jfed.experiment.options import names
@@ -62,6 +63,7 @@ class Fingerprint(NamedTuple):
     source: dict[str, Any] | None = None  # as in `_user_code.Reached`; None if it is not known
     revisions: dict[str, list[int]] = {}  # as in `_revisions.of`
     saved: str = ""  # `state` as its checkpoints hold it, which differs if a mesh packs it
+    weights: str = ""  # a checksum of the pretrained model in a folder that the cell names
 
 
 class Description(NamedTuple):
@@ -118,9 +120,9 @@ def source_files(cell: Cell) -> set[str]:
 def _of_seed(cell: Cell, seed: int) -> Any:
     """The clients of a seed, and the kept model that it starts from, if any."""
     workload = cell.workload
-    if workload.origin is None or workload.start is None:
+    if workload.origin is None:
         return workload.clients.of_seed(seed)
-    return workload.clients.of_seed(seed), workload.start(seed)[0]
+    return workload.clients.of_seed(seed), workload.origin.params(seed)
 
 
 def fingerprint(
@@ -171,6 +173,7 @@ def fingerprint(
         state=state,
         source=_plain(source, "source", nonfinite=str),
         revisions=_revisions.of(cell, code.public | called),
+        weights=pretrained.checksum(workload.blueprint.name),
     )
 
 

@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
-from jfed import messages, tree
+from jfed import _unread, messages, tree
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment import _described, kept
@@ -35,8 +34,8 @@ def started_from(workload: Workload, source: Any) -> Workload:
       The workload. Its model scales inputs and labels as the kept one did.
     """
     if not isinstance(source, str | os.PathLike):
-        arrays = {path: np.asarray(x) for path, x in tree.by_path(source).items()}
-        return _with_start(workload, lambda seed: arrays, Origin("given parameters"))
+        arrays = {path: _unread.held(np.asarray(x)) for path, x in tree.by_path(source).items()}
+        return _with_start(workload, Origin("given parameters", _params_of(workload, lambda seed: arrays)))
     path = _files.stored(source)
     folder = _folder_of(path)
     is_by_seed = not folder.name.startswith("seed_") and (folder / "seed_1").exists()
@@ -58,10 +57,11 @@ def started_from(workload: Workload, source: Any) -> Workload:
         messages.note(f"The model scales its inputs and labels as that of {source} did.")
         workload = workload.with_blueprint(scaling)
     name = "a kept model" if stored is None or stored.key is None else f"the kept model of {stored.key[0]}"
-    origin = Origin(name + " with the same seed" * is_by_seed, is_by_seed=is_by_seed)
+    params_of = _params_of(workload, lambda seed: kept.read_global(file_of(seed)))
+    origin = Origin(name + " with the same seed" * is_by_seed, params_of, is_by_seed=is_by_seed)
     if stored is not None:
         origin = origin._replace(config=stored.config, same_test=stored.same_test)
-    return _with_start(workload, lambda seed: kept.read_global(file_of(seed)), origin)
+    return _with_start(workload, origin)
 
 
 def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
@@ -72,11 +72,11 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
       config: its values, as its folder holds them.
       seeds: those that are to train.
     """
-    origin, start = cell.workload.origin, cell.workload.start
-    if origin is None or start is None:
+    origin = cell.workload.origin
+    if origin is None:
         return
     for seed in seeds:
-        start(seed)
+        origin.params(seed)
     if origin.config.get("train") != config.get("train"):
         return
     holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
@@ -117,24 +117,31 @@ def _folder_of(path: Path) -> Path:
     return plans[0].folder if plans else path
 
 
-def _with_start(workload: Workload, arrays_of: Callable[[int], Mapping[str, np.ndarray]], origin: Origin) -> Workload:
+def _params_of(workload: Workload, arrays_of: Callable[[int], Mapping[str, _unread.Unread]]) -> Callable[[int], Tree]:
+    """`seed -> its arrays` as parameters of the workload's model, with that model's structure and dtypes."""
     like = jax.eval_shape(workload.model.init, jax.random.key(0))
 
     @functools.lru_cache(maxsize=1)
     def params_of(seed: int) -> Tree:
         arrays = arrays_of(seed)
         _check_shapes(arrays, tree.by_path(like))
-        return jax.tree.map_with_path(lambda path, x: np.asarray(arrays[tree.name_of(path)], x.dtype), like)
+        return jax.tree.map_with_path(
+            lambda path, x: dataclasses.replace(arrays[tree.name_of(path)], dtype=x.dtype), like
+        )
 
+    return params_of
+
+
+def _with_start(workload: Workload, origin: Origin) -> Workload:
     def start(seed: int) -> tuple[Tree, jax.Array]:
         key = jax.random.split(jax.random.key(seed))[1] if workload.start is None else workload.start(seed)[1]
-        return jax.tree.map(jnp.asarray, params_of(seed)), key
+        return _unread.arrays(origin.params(seed)), key
 
-    origin = origin._replace(checksum=_described.checksum(_described.described(jax.tree.leaves(params_of(0)))))
+    origin = origin._replace(checksum=_described.checksum(_described.described(jax.tree.leaves(origin.params(0)))))
     return dataclasses.replace(workload, start=start, origin=origin, reads=workload.reads | {"start_from"})
 
 
-def _check_shapes(arrays: Mapping[str, np.ndarray], wanted: Mapping[str, Any]) -> None:
+def _check_shapes(arrays: Mapping[str, _unread.Unread], wanted: Mapping[str, Any]) -> None:
     for path in dict.fromkeys([*wanted, *arrays]):
         kept_shape, own = (str(list(one[path].shape)) if path in one else "missing" for one in (arrays, wanted))
         if kept_shape != own:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, checkpoint, clients, mesh, messages, models, report, tree
+from jfed import _machine, _unread, checkpoint, clients, mesh, messages, models, report, tree
 from jfed._checkpoints import steps
 from jfed._distributed import _processes
 from jfed._storage import _files
@@ -180,11 +180,12 @@ class _Start(NamedTuple):
 
 def start_of(cell: Cell, parts: Made, seed: int) -> _Start:
     """As `initial`; where the workload can make a first state in place, only that will hold the initial model."""
-    first_state = extras_of(parts).first_state
-    if first_state is None or cell.workload.start is not None:
+    first_state, origin = extras_of(parts).first_state, cell.workload.origin
+    if first_state is None:
         return _Start(*initial(cell, seed))
+    init = cell.model.init if origin is None else lambda key: _unread.arrays(origin.params(seed))
     init_key, run_key = jax.random.split(jax.random.key(seed))
-    return _Start(jax.eval_shape(cell.model.init, init_key), run_key, lambda params: first_state(init_key))
+    return _Start(jax.eval_shape(cell.model.init, init_key), run_key, lambda params: first_state(init, init_key))
 
 
 def _words_for(seeds: Sequence[int]) -> str:

@@ -4,7 +4,9 @@ A pretrained one is named as Hugging Face does, or by its folder. An untrained o
 a folder that has one and no weights.
 """
 
+import functools
 import os
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +88,25 @@ def loaded(name: str) -> models.Pretrained:
             f"compare(model={name!r}): it does not predict the next token. Name one such as distilbert/distilgpt2."
         )
     return model
+
+
+def checksum(name: Any) -> str:
+    """A checksum of the weights in the folder that a model is named by; "" for any other model."""
+    if not is_name(name):
+        return ""
+    folder = _files.located(source_of(name))
+    files = sorted(folder.glob("*.safetensors")) if folder.is_dir() else []
+    return " ".join(_of_file(file.resolve(), file.stat().st_size, file.stat().st_ctime_ns) for file in files)
+
+
+@functools.lru_cache(maxsize=1024)
+def _of_file(path: Path, size: int, changed: int) -> str:
+    """Size and time only tell a changed file from one that has been read."""
+    crc = 0
+    with path.open("rb") as stream:
+        while block := stream.read(2**24):
+            crc = zlib.crc32(block, crc)
+    return f"{crc:08x}"
 
 
 def untrained(name: str, vocabulary: int, length: int) -> models.Pretrained:

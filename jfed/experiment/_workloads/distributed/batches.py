@@ -163,7 +163,7 @@ class Distributed(examples.Examples):
         """What the first device holds beside the state of a strategy, since it is loaded there."""
         is_split = placing.plan_of(step, self.model) is not None or placing.planned_workers(step)
         frozen = getattr(self.model, "frozen", ()) if is_split and not self.has_frozen_in_files else ()
-        is_given = self.start is not None or origin_of(self.model) is not None
+        is_given = origin_of(self.model) is not None
         return tree.nbytes([frozen, jax.eval_shape(self.model.init, jax.random.key(0)) if is_given else ()])
 
     def _stepwise(self, step: Algorithm, values: Values, at_once: int) -> Stepwise | None:

@@ -40,12 +40,12 @@ def _if_of_model(training: Training | None, model: Any) -> Training | None:
     return training if training.request.params == shapes_of(jax.eval_shape(model.init, jax.random.key(0))) else None
 
 
-def first_state(algorithm: Algorithm, model: Any, key: jax.Array) -> Tree:
-    """`algorithm.init(model.init(key))`, which leaves no other copy of the model behind."""
+def first_state(algorithm: Algorithm, model: Any, init: Callable[[jax.Array], Tree], key: jax.Array) -> Tree:
+    """`algorithm.init(init(key))` for parameters of this model, which leaves no other copy of them behind."""
     training = plan_of_weights(algorithm, model)
     if training is None:
-        return algorithm.init(model.init(key))
-    params = _unread.placed(model.init, key, jax.tree.map(lambda x: x.sharding, training.plan.layout.spread()))
+        return algorithm.init(init(key))
+    params = _unread.placed(init, key, jax.tree.map(lambda x: x.sharding, training.plan.layout.spread()))
     if training.plan.frozen.arrays or planned_workers(algorithm) or not _is_spread(params):
         return algorithm.init(params)
     with warnings.catch_warnings():
