@@ -16,7 +16,7 @@ from jfed._distributed import _processes
 from jfed._storage import _cache, _files
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads.distributed import batches
+from jfed.experiment._workloads import choice
 from jfed.experiment.folder import _code, _config, _folder, _repeat, _results
 from jfed.experiment.folder._target import Target
 from jfed.experiment.options import names
@@ -90,7 +90,7 @@ def _reserve_devices(experiments: list[Values]) -> None:
         counts = options.get("devices")
         for count in counts if isinstance(counts, list) else [counts]:
             settings.append({"devices": _by_name.literal(str(count)), "together": _is_on(options, "together")})
-    batches.reserve_devices(settings)
+    choice.reserve_devices(settings)
 
 
 def _overridden(document: Values, given: Values) -> Values:

@@ -37,6 +37,7 @@ from jfed.experiment.options import OPTIMIZER, names
 _OF_DATA_AND_MODEL = ("train", "test", "validation", "partition", "num_clients", "model", "problem", *names("model"))
 
 OPTIONS = (*_OF_DATA_AND_MODEL, *names("scenario"), "loss", "metrics", "evaluate", "work", "rounds", *batches.OPTIONS)
+reserve_devices = batches.reserve_devices  # for callers outside this package, which know no kind of workload
 OPTIONS += (*parties.OPTIONS, "server_data")
 """The options that may decide a workload."""
 
@@ -80,7 +81,7 @@ class Workloads:
         self._is_dry = is_dry
         self._is_split = all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
-        batches.reserve_devices(settings)
+        reserve_devices(settings)
 
     @contextlib.contextmanager
     def context(self) -> Iterator[None]:
