@@ -22,7 +22,6 @@ a class or a client."""
 
 _NOT_GIVEN = (*MISSING,)  # the default of `missing`: equal words, but another object than a caller can give
 _BLOCK = 4096  # rows
-_WORDS = 1000  # different words in a column; more are names or texts
 _DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d){0,3}")  # 20240501, also with a time
 
 
@@ -163,7 +162,8 @@ def read_table(
     def read_column(name: str) -> _Column:
         column = _column(cells, name, known.get(name), gap_words[name], name == label, decimal)
         if name not in ends:
-            _check_words(cells, name, column)
+            if isinstance(column.learned, list):
+                _names.check_count(cells.where, name, column.learned)
             if rules is None:
                 _check_dates(cells, name, column)
         return column
@@ -240,7 +240,8 @@ def _column(
         place, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
         found.append(None)  # for the place -1
         texts = [str(cell) if isinstance(cell, bool) else _names.word(cell) for cell in found]
-        absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_names.DASHES} if "+" in texts else set())
+        has_plus = "+" in texts or (isinstance(known, list) and "+" in known)
+        absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_names.DASHES} if has_plus else set())
         texts = ["" if text.casefold() in absent else text for text in texts]
         numbers = [None if plain else _cells.number(cell, cells.decimal) for cell in found]
         if is_label and isinstance(known, float):  # the first table has numbers, and this one may have True and False
@@ -350,11 +351,6 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
     if sums:
         cure = "delete this row if it holds totals"
         messages.warn(messages.DoubtfulData, f"{cells.place(-1)}: its numbers are the sums of those above", cure)
-
-
-def _check_words(cells: _cells.Cells, name: str, column: _Column) -> None:
-    if isinstance(column.learned, list) and len(column.learned) > _WORDS:
-        raise ValueError(f"{cells.where}: {name!r} has {len(column.learned)} different words; name it in leave_out=.")
 
 
 def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:

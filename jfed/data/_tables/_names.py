@@ -14,6 +14,7 @@ MARKS = ("?", "NA", "N/A", "NaN", "null", "#N/A")  # for a missing value
 DASHES = ("-", "--", "\u2013", "\u2014")
 
 _ALL_MARKS = {mark.casefold() for mark in (*MARKS, *DASHES, "<NA>", r"\N")}
+_MOST_WORDS = 1000  # different ones in a column; more are names or texts
 FEW = 12  # different amounts or dates, which may be categories
 _MONTH = (
     "jan(uary?)?|feb(ruary?)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?|oct(ober)?|(nov|dec)(ember)?"
@@ -68,6 +69,12 @@ def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
             both = f"{other!r:.60} and {name!r:.60}"
             return f"{where}: {column!r} has both {both}; write them alike if they mean the same"
     return ""
+
+
+def check_count(where: Any, column: str, names: Collection[str]) -> None:
+    """Refuses a feature with too many different words."""
+    if len(names) > _MOST_WORDS:
+        raise ValueError(f"{where}: {column!r} has {len(names)} different words; name it in leave_out=.")
 
 
 def no_plain_numbers(where: Any, column: str, names: Collection[str]) -> str:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
+from jfed.data._tables import _site_files
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import reading
@@ -43,6 +44,8 @@ def arguments(options: Values) -> Values:
     for name, value in options.items():
         if name == "methods":
             found[name] = _methods(value)
+        elif name in ("data", "test") and _site_files.are_named(value):
+            found[name] = dict(value)
         elif name in _LISTS:
             found[name] = _lists(name, value)
         elif name in _ONE_LIST and name not in taken:
@@ -75,10 +78,12 @@ def _of_setting(given: Mapping[str, Any], shared_data: Any, taken: Set[str]) -> 
     for name in values:
         if (name != "train" or has_data) and _is_of_reader(name, sources, taken):
             values[name] = _as_declared(name, as_given[name], sources, taken)
+    values |= {name: as_given[name] for name in ("train", "test") if _site_files.are_named(as_given.get(name))}
     if not has_data:
         return values
     values = {"train_part" if name == "train" else name: x for name, x in values.items() if name != "data"}
-    return {"train": _text("data", as_given["data"])} | values
+    source = as_given["data"]
+    return {"train": source if _site_files.are_named(source) else _text("data", source)} | values
 
 
 def _is_of_reader(name: str, sources: Sequence[Any], taken: Set[str]) -> bool:
@@ -120,7 +125,8 @@ def save(
       is_job: whether earlier calls keep their seeds, if they have more.
       code: the place in the folder of the copy of the call's code, if it has any.
     """
-    if not isinstance(given["train"], str | os.PathLike | None) or not _config.can_hold([given, methods]):
+    is_named = isinstance(given["train"], str | os.PathLike | None) or _site_files.are_named(given["train"])
+    if not is_named or not _config.can_hold([given, methods]):
         return
     given = given | {"settings": _with_labels(given.get("settings"))}
     call = {name: _spelled(name, x) for name, x in given.items() if x is not None or name == "cohort"}

@@ -52,7 +52,7 @@ def tested(options: Values) -> dict[str, Tree]:
 
 
 def of_table(table: "Table", test: Any, *, is_declared: bool) -> tuple[Tree, Any, list[str]]:
-    """Numbers the classes of a table and of its test set.
+    """Numbers the classes of a table and of its test set; a class that the table names needs no row.
 
     Args:
       table: the training set.
@@ -73,7 +73,7 @@ def of_table(table: "Table", test: Any, *, is_declared: bool) -> tuple[Tree, Any
     is_table = isinstance(test, data.Table)
     own = {*_names_in(table.examples["y"], table.classes)}
     of_test = {*_names_in(test.examples["y"], test.classes)} if is_table else set()
-    classes, number = _classes.joined("compare(test)", own, of_test, order)
+    classes, number = _classes.joined("compare(test)", own | {*table.classes}, of_test, order)
     if own - number.keys():
         messages.note(f"Rows with the label {_labels.NO_LABEL} count as having none.")
     if not table.classes:

@@ -1,7 +1,7 @@
 """Reads the data of a comparison: a data set by name, images or a table in files, or arrays."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +26,7 @@ if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.words import Words
 
 _TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet", ".jsonl")
+_OF_IMAGES_ONLY = tuple(name for name in of_reader("images") if name not in of_reader("table"))
 
 
 def reader_options(*sources: Any) -> tuple[str, ...]:
@@ -41,6 +42,7 @@ def reader_options(*sources: Any) -> tuple[str, ...]:
 def needs_reading(source: Any) -> bool:
     """Whether a value of `train` is a name, a file or another library's data set, and not yet examples."""
     is_read_by_jfed = isinstance(source, str | os.PathLike | data.Images | data.Table | data.SparseTable | data.Words)
+    is_read_by_jfed |= tables.are_several(source)
     return is_read_by_jfed or frames.is_frame(source) or frames.are_sparse(source) or _is_data_set(source)
 
 
@@ -59,11 +61,15 @@ def _own_options(source: Any) -> tuple[str, ...]:
     if not isinstance(source, str | os.PathLike):
         if frames.is_frame(source):
             return ("edges", "node", "ends", "label", "client", "part", "task", "leave_out", "words", "missing")
+        if tables.are_several(source):
+            return of_reader("table")
         if is_graph(source):
             return ("label", "client")
         return ("task",) if isinstance(source, data.Table | data.SparseTable) else ()
     if not _is_path(source):
         return of_reader("name") + ("task",) * (_name_in(libsvm.spelled(str(source))) == "libsvm")
+    if tables.are_several(source) and not is_graph(source):  # which may also name images in another folder
+        return (*of_reader("table"), *_OF_IMAGES_ONLY)
     return of_reader("table" if is_graph(source) or _is_table(_files.located(source)) else "images")
 
 
@@ -133,7 +139,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time, usual_task, has_name_of_kit = options.get("time"), None, False
     if time is not None:
-        if _own_options(train) != of_reader("table"):
+        if not {*of_reader("table")} <= {*_own_options(train)}:
             raise ValueError(
                 f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
             )
@@ -153,9 +159,9 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         train, test = hugging_face.read(train, test, own, partition if is_of_flower else None)
         partition = None if is_of_flower else partition
     train, test = pytorch.parts(frames.dense(train), frames.dense(test))
-    if frames.is_frame(train):
-        own = {name: options[name] for name in options.keys() & {*reader_options(train)}}
-        train, test, of_public = tables.read(train, test, own, None, like, are_series="window" in in_time)
+    if frames.is_frame(train) or (isinstance(train, Mapping) and tables.are_several(train)):
+        own = {name: options[name] for name in options.keys() & {*reader_options(train)} - {"download"}}
+        train, test, of_public = tables.read(train, test, own, time, like, are_series="window" in in_time)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
         download = options.pop("download", False)
@@ -166,7 +172,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
                 train, test = _words(path, test, options, like or ("test" if has_public else "train")), None
             elif libsvm.is_file(path, options):
                 train = libsvm.read(path, options | {"time": time})
-            elif _is_table(path):
+            elif _is_table(path) and all(options.get(name) is None for name in _OF_IMAGES_ONLY):
                 train, test, of_public = tables.read(path, test, options, time, like, are_series="window" in in_time)
             else:
                 train, test = _images(path, test, options)
@@ -299,9 +305,9 @@ def _holds_data(path: Path) -> bool:
 
 
 def _is_table(path: Path) -> bool:
-    """Whether a path is that of a table; folders, and Parquet files with a column of images, hold images."""
+    """Whether a path is that of tables; other folders, and Parquet files with a column of images, hold images."""
     if not path.is_file():
-        return not path.exists() and path.suffix.lower() in _TABLE_ENDINGS
+        return tables.are_several(path) if path.exists() else path.suffix.lower() in _TABLE_ENDINGS
     from jfed.data._images import _parquet
 
     with open(path, "rb") as file:

@@ -41,6 +41,7 @@ class Data(NamedTuple):
     text: Text | None = None  # of a corpus
     are_read: bool = False  # whether arrays came from a reader, a user's file or a given partition
     feature_names: Sequence[str] = ()  # of a table, as in `data.Table`
+    outputs: int = 0  # the classes that a table or a kept model declares; each has a logit, also without an example
 
     @property
     def are_as_given(self) -> bool:

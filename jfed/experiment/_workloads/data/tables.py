@@ -1,16 +1,19 @@
 """Tables in a comparison: their files, their order in time, and whether their labels are classes or amounts."""
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import jax
 import numpy as np
 
-from jfed import _validate, data
+from jfed import _validate, data, messages
+from jfed._storage import _files
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.data import _classes
+from jfed.data._tables import _site_files
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import frames, labels
 from jfed.experiment._workloads.data.record import Data
@@ -20,13 +23,25 @@ if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.table import Table
 
 
+def are_several(source: Any) -> bool:
+    """Whether a value is a dict of tables by name, or a folder of tables, such as one for each site."""
+    from jfed.data._images import _parquet
+
+    if not isinstance(source, str | os.PathLike) or _files.is_url(os.fspath(source)):
+        return _site_files.are_named(source)
+    files = _site_files.tables_in(_files.located(source))
+    return bool(files) and not any(file.suffix.lower() == ".parquet" and _parquet.holds_images(file) for file in files)
+
+
 def read(
     source: Any, test: Any, options: Values, time: Any, like: Any, *, are_series: bool
 ) -> tuple["Table", Any, Any]:
-    """Reads a file or a frame, in the order of a column `time`; a `test` that is such is a second table like it.
+    """Reads a file, a frame or a file for each site, in the order of a column `time`; and a `test` that is such.
 
     The rules come from the file `like` if there is one, whose examples are the third result.
     """
+    from jfed.data._tables import _sites
+
     own = with_columns({name: x for name, x in options.items() if name != "task"})
     if odd := own.keys() & {"node", "ends", "part"}:
         raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
@@ -37,13 +52,16 @@ def read(
     is_file = isinstance(source, Path)
     if is_file and not source.exists():
         raise ValueError(f"compare: there is no file {source}; give its path from the current folder.")
-    if "label" not in own and not is_file:
+    if "label" not in own and frames.is_frame(source):
         raise ValueError("compare(train): a DataFrame needs the column to predict. Name it, as in label='outcome'.")
     if "label" not in own:
         raise ValueError(
             f"compare({source}): name the column to predict, as in --label COLUMN, or of texts by --text; for a "
             "language model give --tokenizer."
         )
+    source, test = _splits(source, test)
+    if isinstance(source, dict) and "client" in own:
+        raise ValueError(f"compare(client={own['client']!r}): each file is a client. Name that column in leave_out.")
     of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
 
     def in_order(file: Any, table: "Table") -> "Table":
@@ -55,16 +73,45 @@ def read(
         examples, owner = jax.tree.map(lambda x: x[order], (table.examples, table.owner))
         return table._replace(examples=examples, owner=owner)
 
+    def by_rules(files: Any, rules: Any, client: str | None = None) -> "Table":
+        if isinstance(files, dict):
+            return _sites.joined({site: by_rules(file, rules) for site, file in files.items()})
+        table = data.read_table(files, like=rules, client=client, needs_features=not are_series, **of_file)
+        return in_order(files, table)
+
     if time is not None:
         own["leave_out"] = [*own.get("leave_out", ()), str(time)]
     first = None
     if like is not None:  # which need not name clients
         first = _public_table(like, own, needs_features=not are_series)
-        own = of_file | {"like": first, "client": own.get("client")}
-    table = in_order(source, data.read_table(source, needs_features=not are_series, **own))
-    if isinstance(test, str | os.PathLike) or frames.is_frame(test):
-        test = in_order(test, data.read_table(test, like=table, needs_features=not are_series, **of_file))
+        table = by_rules(source, first, own.get("client"))
+    elif isinstance(source, dict):
+        summaries = {site: _sites.summary(file, needs_features=not are_series, **own) for site, file in source.items()}
+        table = by_rules(source, _sites.rules_of(summaries))
+    else:
+        table = in_order(source, data.read_table(source, needs_features=not are_series, **own))
+    if _is_file(test) or frames.is_frame(test):
+        test = by_rules(test, table)
     return table, test, None if first is None else first.examples
+
+
+def _is_file(part: Any) -> bool:
+    """Whether a part of the data is a file, a list of shards, or a file for each site."""
+    are_shards = isinstance(part, list) and bool(part) and all(isinstance(one, Path) for one in part)
+    return isinstance(part, str | os.PathLike) or are_shards or _site_files.are_named(part)
+
+
+def _splits(source: Any, test: Any) -> tuple[Any, Any]:
+    """The files to train and to test on, if a folder or a dict has several; any other value stays as it is."""
+    of_source: Mapping[str, Any] = _site_files.splits_of(source) if are_several(source) else {"train": source}
+    if are_several(test):
+        of_test = _site_files.splits_of(test)
+        test = of_test.get("test") or of_test.get("validation") or of_test["train"]
+    elif test is None:
+        test = of_source.get("test") or of_source.get("validation")
+    if of_source.keys() >= {"test", "validation"}:
+        messages.note("The tables that are named for validation are left out. Runs validate on a share of training.")
+    return of_source["train"], test
 
 
 def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table":
@@ -85,7 +132,10 @@ def with_columns(options: Values) -> Values:
 
 
 def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool) -> Data:
-    """Numbers the classes from 0, or makes the labels floats; a second table may keep its clients."""
+    """Numbers the classes from 0, or makes the labels floats; a second table keeps the clients that it names.
+
+    With `by_client`, it may name no others.
+    """
     if "x" not in table.examples:
         raise ValueError(
             "compare(train): the table has a leaf for each party; give `parties` to compare and not to read_table, or "
@@ -103,16 +153,26 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool) -> 
         rules = rules and rules._replace(classes=names)
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
-    if isinstance(test, data.Table) and test.owner is not None and by_client:
-        if strangers := set(test.clients) - set(table.clients):
-            raise ValueError(
-                f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
-            )
-        owner = np.array([table.clients.index(name) for name in test.clients])[test.owner]
-        test = data.by_owner(test.examples, owner, num_clients=len(table.clients), allow_empty=True)
-    test = test.examples if isinstance(test, data.Table) else test
-    whole = Data(train, test, kind=kind, rules=rules, classes=names, clients=table.clients)
+    if isinstance(test, data.Table):
+        test = _test_examples(test, table.clients, needs_clients=by_client)
+    whole = Data(train, test, kind=kind, rules=rules, classes=names, clients=table.clients, outputs=len(table.classes))
     return whole._replace(is_renumbered=not table.classes, feature_names=table.names.get("x", ()))
+
+
+def _test_examples(test: "Table", clients: list[str], *, needs_clients: bool) -> Tree:
+    """The rows of a second table by client, if all its clients train; else as one set."""
+    if test.owner is None:
+        return test.examples
+    if not (strangers := {*test.clients} - {*clients}):
+        owner = np.array([clients.index(name) for name in test.clients])[test.owner]
+        return data.by_owner(test.examples, owner, num_clients=len(clients), allow_empty=True)
+    if needs_clients:
+        raise ValueError(
+            f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
+        )
+    if clients:
+        messages.note(f"The test rows of {min(strangers)!r} are of no client that trains, so all form one test set.")
+    return test.examples
 
 
 def _as_amounts(table: "Table") -> "Table":

@@ -1,0 +1,88 @@
+"""Finds the table of each site and split in a folder, or in a dict of files by name.
+
+sites/north.csv, sites/south.xlsx                  two sites
+sites/train/north.csv, sites/test/north.csv        a site with its test rows; so are north_train.csv, north_test.csv
+data/train.csv, data/test.csv                      two splits, and no sites
+data/part-00000.csv, data/part-00001.csv           the shards of one table
+"""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from jfed import messages
+from jfed._storage import _files
+from jfed.data import _splits
+
+_TABLE = re.compile(r"(.+?)\.([ct]sv|jsonl|ndjson|xls[xm]?|parquet)(\.(gz|bz2|xz))?", re.IGNORECASE)
+_BESIDE = ("", ".md", ".txt", ".json", ".yaml", ".yml", ".toml", ".py", ".pdf")  # files that describe the tables
+
+Files = dict[str, Path] | list[Path]
+"""The file of each site, in the order of their names; or the shards of one table."""
+
+
+def are_named(source: Any) -> bool:
+    """Whether a value is a dict of files by name."""
+    is_dict = isinstance(source, Mapping) and bool(source)
+    return is_dict and all(isinstance(file, str | os.PathLike) for file in source.values())
+
+
+def tables_in(folder: Path) -> list[Path]:
+    """The tables of a folder and of its splits' folders; none if it has other data, such as images."""
+    found = []
+    for path in folder.iterdir() if folder.is_dir() else ():
+        if path.name.startswith((".", "~", "__")):
+            continue
+        if path.is_dir():
+            inner = tables_in(path) if _without_split(path.name) == "" else []
+            if not inner:
+                return []
+            found += inner
+        elif _TABLE.fullmatch(path.name):
+            found.append(path)
+        elif path.suffix.lower() not in _BESIDE:
+            return []
+    return _splits.in_order(found)
+
+
+def splits_of(source: Any) -> dict[str, Files]:
+    """The files of a dict or a folder under "train", and under "validation" and "test" if it has such."""
+    if are_named(source):
+        files = {str(name): _files.located(source[name]) for name in sorted(source, key=str)}
+        if absent := [site for site, file in files.items() if not file.exists()]:
+            raise ValueError(
+                f"site {absent[0]!r}: there is no file {files[absent[0]]}; give its path from the current folder."
+            )
+        by_split = {_splits.split_of(Path(name)): [file] for name, file in files.items() if not _without_split(name)}
+        are_splits = len(by_split) == len(files) and "train" in by_split
+        return {str(split): own for split, own in by_split.items()} if are_splits else {"train": files}
+    folder = _files.located(source)
+    splits = _splits.by_names(folder, tables_in(folder))
+    if splits.others:
+        raise ValueError(f"{splits.others[0]}: the tables beside it are named for training or test. Name it so too.")
+    return {split: _by_site(own) for split, own in splits._asdict().items() if own}
+
+
+def _by_site(files: Sequence[Path]) -> Files:
+    if _splits.are_shards(files):
+        if absent := _splits.missing(files):
+            raise ValueError(f"{absent}: this shard is missing; copy it, or give the files as a dict by site.")
+        messages.note(f"{files[0]} and {len(files) - 1} more are read as one table. For sites, give a dict by name.")
+        return list(files)
+    names = [_without_split(_TABLE.sub(r"\1", file.name)) for file in files]
+    if names == [""]:
+        return list(files)
+    for name, file in zip(names, files, strict=True):
+        if not name or names.count(name) > 1:
+            raise ValueError(f"{file}: each table of a folder needs the name of its own site. Rename or move it.")
+    return dict(sorted(zip(names, files, strict=True)))
+
+
+def _without_split(name: str) -> str:
+    """A name without a word at its start or end that names a split: "north" of "north_train"."""
+    words = re.split(r"([-_. ]+)", name)
+    if words[-1].isalpha() and _splits.split_of(Path(words[-1])):
+        return "".join(words[:-2])
+    return "".join(words[2:]) if words[0].isalpha() and _splits.split_of(Path(words[0])) else name

@@ -1,0 +1,188 @@
+"""One encoding for the tables of several sites, agreed on without moving a row.
+
+Each site makes a `summary` of its file, `rules_of` joins the summaries, and each site reads its file by
+`read_table(path, like=rules)`. The arrays are then those of the pooled file.
+
+A summary is plain JSON, and has no noise:
+
+    rows        their number
+    label       the name of that column
+    labels      {"words": classes, "declared": bool}; {"whole": distinct numbers}; or {} for amounts
+    columns     in the file's order, each {"name", "gaps": bool}, with "count" and "sum" of its numbers, with its
+                "words", or with neither if it is empty
+    missing     the words that mean a missing value
+    words       the columns that were declared to hold words
+    absent      the columns to leave out that the file does not have
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from jfed import _validate
+from jfed.data import _classes, table
+from jfed.data._tables import _cells, _frames, _names
+from jfed.data.table import Rules, Table
+
+Summary = dict[str, Any]
+
+_WHERE = "the sites"
+
+
+def summary(path: Any, *, task: str | None = None, **options: Any) -> Summary:
+    """What the common rules need to know of one site's table.
+
+    Args:
+      path: as in `read_table`.
+      task: "regression" keeps the values of labels out of the summary.
+      **options: those of `read_table`, without `like` and `parties`. The file need not have all of `leave_out`.
+
+    Returns:
+      The summary, as this module describes it.
+    """
+    left_out = _validate.listed(options.pop("leave_out", ()))
+    present = {*map(_cells.folded, header(path, **options))} if left_out else set()
+    absent = [name for name in left_out if _cells.folded(name) not in present]
+    own = table.read_table(path, leave_out=[name for name in left_out if name not in absent], **options)
+    assert own.rules is not None
+    rules, y = own.rules, own.examples["y"]
+    labels: dict[str, Any] = {}
+    if rules.classes:
+        labels = {"words": rules.classes, "declared": rules.classes != sorted(rules.classes)}
+    elif y.dtype.kind == "i" and task != "regression":
+        labels = {"whole": np.unique(y).tolist()}
+    columns = [_column(name, learned, len(y), own.missing.get(name, 0)) for name, learned in rules.columns.items()]
+    return {
+        "rows": len(y),
+        "label": rules.label,
+        "labels": labels,
+        "columns": columns,
+        "missing": [*map(str, rules.missing)],
+        "words": _validate.listed(options.get("words", ())),
+        "absent": absent,
+    }
+
+
+def header(path: Any, *, label: str | None = None, **options: Any) -> list[str]:
+    """The names of a table's columns; `label` tells the header from titles, and `options` are `read_table`'s."""
+    form: dict[str, Any] = dict.fromkeys(_cells.Format._fields) | {"sheet": 0}
+    form |= {name: options[name] for name in form.keys() & options.keys()}
+    asked = _cells.Asked("read_table", [] if label is None else [label], [], [""], others=True)
+    # The decimal sign decides no name, and is then not looked for.
+    return list(
+        _frames.read(path, asked, _frames.checked("read_table", _cells.Format(**form | {"decimal": "."}))).frame
+    )
+
+
+def rules_of(summaries: Mapping[str, Summary]) -> Rules:
+    """The rules of the table that has the rows of all sites, with the columns in the order of the first.
+
+    Raises:
+      ValueError: if the tables do not fit together; the message names a site and a column.
+    """
+    (first_site, first), *_ = summaries.items()
+    for site, own in summaries.items():
+        for key in ("label", "missing"):
+            if own[key] != first[key]:
+                raise ValueError(
+                    f"site {site!r} has {key}={own[key]!r}, and site {first_site!r} has {first[key]!r}. Give all one."
+                )
+    if nowhere := set.intersection(*({*own["absent"]} for own in summaries.values())):
+        raise ValueError(f"{_WHERE}: none has the column {min(nowhere)!r} of leave_out. Check its name.")
+    by_site = {site: {one["name"]: one for one in own["columns"]} for site, own in summaries.items()}
+    for name in dict.fromkeys(name for columns in by_site.values() for name in columns):
+        if lacking := [site for site, columns in by_site.items() if name not in columns]:
+            having = next(site for site in by_site if site not in lacking)
+            raise ValueError(
+                f"site {lacking[0]!r} lacks the column {name!r}, which site {having!r} has. Write its name alike, add "
+                "it with empty cells, or name it in leave_out."
+            )
+    names, rows = list(by_site[first_site]), sum(own["rows"] for own in summaries.values())
+    learned = {name: _learned(name, {site: own[name] for site, own in by_site.items()}) for name in names}
+    for name, words in learned.items():
+        if isinstance(words, list):
+            _names.check_count(_WHERE, name, words)
+        if isinstance(words, list) and name not in first["words"] and _names.are_no_categories(words, rows):
+            found = _names.no_plain_numbers(_WHERE, name, words)
+            raise ValueError(f"{found}; save them as such, or name the column in words= or leave_out=.")
+    gaps = [name for name in names if any(own[name]["gaps"] for own in by_site.values())]
+    return Rules(first["label"], None, {"x": names}, learned, gaps, _words_of_labels(summaries), first["missing"])
+
+
+def classes_of(summaries: Mapping[str, Summary]) -> list[str]:
+    """The classes of all sites, also if the labels are whole numbers; none if any site has other numbers."""
+    labels = [own["labels"] for own in summaries.values()]
+    if not all("whole" in own for own in labels):
+        return _words_of_labels(summaries)
+    return _classes.in_order(_classes.without_none({str(value) for own in labels for value in own["whole"]}))
+
+
+def joined(tables: Mapping[str, Table]) -> Table:
+    """One table of those that were read by the same rules, in which each site is a client."""
+    first, *_ = tables.values()
+    if unlabelled := [site for site, own in tables.items() if "y" not in own.examples]:
+        assert first.rules is not None
+        raise ValueError(f"site {unlabelled[0]!r} lacks the column {first.rules.label!r} of labels. Add it.")
+    examples = {leaf: np.concatenate([own.examples[leaf] for own in tables.values()]) for leaf in first.examples}
+    if examples["y"].dtype.kind == "f":  # whole numbers at one site, beside fractions at another
+        examples["y"] = examples["y"].astype(np.float32)
+    owner = np.repeat(np.arange(len(tables)), [len(own.examples["y"]) for own in tables.values()])
+    with_gaps = dict.fromkeys(name for own in tables.values() for name in own.missing)
+    missing = {name: sum(own.missing.get(name, 0) for own in tables.values()) for name in with_gaps}
+    return first._replace(examples=examples, owner=owner, clients=list(tables), missing=missing)
+
+
+def _column(name: str, learned: float | list[str], rows: int, gaps: int) -> dict[str, Any]:
+    column: dict[str, Any] = {"name": name, "gaps": gaps > 0}
+    if isinstance(learned, list):
+        return column | {"words": learned}
+    return column | ({"count": rows - gaps, "sum": learned * (rows - gaps)} if gaps < rows else {})
+
+
+def _learned(name: str, columns: Mapping[str, dict[str, Any]]) -> float | list[str]:
+    """The mean or the words of one column at all sites."""
+    words = {site: one["words"] for site, one in columns.items() if "words" in one}
+    numbers = {site: one for site, one in columns.items() if "count" in one}
+    if words and numbers:
+        raise _mixed(name, next(iter(numbers)), words)
+    if words:
+        return _union(name, words)
+    count = sum(one["count"] for one in numbers.values())
+    return math.fsum(one["sum"] for one in numbers.values()) / count if count else 0.0
+
+
+def _words_of_labels(summaries: Mapping[str, Summary]) -> list[str]:
+    """The classes if labels are words: in the order that a site declares if it has all, or else by the alphabet."""
+    label = next(iter(summaries.values()))["label"]
+    words = {site: own["labels"]["words"] for site, own in summaries.items() if "words" in own["labels"]}
+    if not words:
+        return []
+    if with_numbers := [site for site in summaries if site not in words]:
+        raise _mixed(label, with_numbers[0], words)
+    classes = _union(label, words)
+    declared = (own for site, own in words.items() if summaries[site]["labels"]["declared"])
+    return next((own for own in declared if len(own) == len(classes)), classes)
+
+
+def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
+    """The words of one column at all sites, in alphabetical order."""
+    spelled: dict[str, tuple[str, str]] = {}
+    for site, own in words.items():
+        for word in own:
+            other, other_site = spelled.setdefault(_cells.folded(word), (word, site))
+            if other != word:
+                raise ValueError(
+                    f"site {site!r} has {word!r} in the column {name!r}, and site {other_site!r} has {other!r}. Write "
+                    "them alike if they mean the same."
+                )
+    return sorted(word for word, _ in spelled.values())
+
+
+def _mixed(name: str, with_numbers: str, words: Mapping[str, Sequence[str]]) -> ValueError:
+    site = max(words, key=lambda site: len(words[site]))
+    return ValueError(
+        f"site {with_numbers!r} has numbers in the column {name!r}, and site {site!r} has words such as "
+        f"{_validate.shown(list(words[site][:3]))}. Write them alike, or name the column in words or leave_out."
+    )
