@@ -389,7 +389,15 @@ def _over_seeds(result: "Comparison", title: str, values: Mapping[_Key, np.ndarr
 
 
 def _diverged(result: "Comparison") -> list[np.ndarray]:
-    return [result.diverged(*key) if result.has(*key) else np.zeros(0, bool) for key in keys_of(result)]
+    """The seeds that have lost their result by diverging; one whose chosen round lies before that has not."""
+
+    def lost(key: _Key) -> np.ndarray:
+        diverged = result.diverged(*key)
+        if result.result == "last" or result.metric not in result.cell(*key).curves:
+            return diverged
+        return diverged & np.isnan(result.final(*key))
+
+    return [lost(key) if result.has(*key) else np.zeros(0, bool) for key in keys_of(result)]
 
 
 def _number_or_text(value: Any) -> Any:

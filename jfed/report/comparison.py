@@ -57,7 +57,7 @@ class Comparison:
 
     `result["fedavg"]`, or `result["fedavg", setting]`, has the curves of a method: [K, P] for each column of the
     metrics, and [K, 1] for results of a run's end. `final`, `best` and `to_target` give one number for each seed. A
-    seed that has `diverged` keeps its curves and costs, but has no result.
+    seed that has `diverged` keeps its curves and costs. It has no result, unless that is of an earlier, chosen round.
 
     Attributes:
       run: the folder of the comparison.
@@ -212,7 +212,7 @@ class Comparison:
           last: the number, or the share, of evaluations; by default that of the comparison.
 
         Returns:
-          [K], with NaN for the metric of a seed that has diverged.
+          [K], with NaN for the metric of a seed that has diverged by that round.
         """
         cell, metric = self.cell(method, setting), metric or self.metric
         if self.result != "last" and last is None and not is_cost(metric) and self.metric in cell.curves:
@@ -231,11 +231,13 @@ class Comparison:
           metric: a column of the metrics; by default the comparison's metric.
 
         Returns:
-          `values` and `rounds`, both [K], with NaN for a seed that has diverged.
+          `values` and `rounds`, both [K]. A seed that has diverged has NaN, unless the comparison chooses its rounds;
+          then its earlier evaluations count.
         """
         cell, metric = self.cell(method, setting), metric or self.metric
         curves = column_of(cell, metric)
-        counts = np.isfinite(curves) & ~self.diverged(method, setting)[:, None]
+        is_lost = after_divergence(cell)[:, -curves.shape[1] :]
+        counts = np.isfinite(curves) & ~(is_lost[:, -1:] if self.result == "last" else is_lost)
         rising = curves if self.order(metric) is max else -curves
         chosen = np.arange(len(curves)), np.where(counts, rising, -np.inf).argmax(1)
         rounds = cell.curves["round"][:, -curves.shape[1] :]

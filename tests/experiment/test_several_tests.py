@@ -33,9 +33,9 @@ def test_validation_chooses_the_round_and_named_sets_have_their_mean_and_worst(t
     curves, p = result["fedavg"], probabilities(tmp_path, "fedavg", TEST["x"])
     right, worst = (sk.roc_auc_score(part["y"], p, multi_class="ovr") for part in (TEST, wrong))
     names = "auc", "auc/z/right", "worst_auc", "mean_auc"
-    close([curves[name][0, -1] for name in names], [right, right, worst, (right + worst) / 2], atol=1e-6)
+    close([curves[name][0, 0] for name in names], [right, right, worst, (right + worst) / 2], atol=1e-6)
     assert curves["worst_loss"][0, -1] == curves["loss/mean"][0, -1]
-    assert result.chosen_round("fedavg") == [2] and result.final("fedavg") == curves["auc"][0, 0] < right
+    assert result.chosen_round("fedavg") == [2] and result.final("fedavg") == curves["auc"][0, 0] < curves["auc"][0, -1]
     assert result.table(style="markdown").replace(" ", "").startswith("|method|z/right|mean|meanauc|worstauc|auc|")
     assert "best on validation data" in result.caption and "one against the rest" in result.caption
 

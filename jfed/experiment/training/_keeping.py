@@ -1,4 +1,4 @@
-"""Writes the models of a run, and sees to it that a language model's are those of the round which its table reports."""
+"""Writes the models of a run, and sees to it that they are those of the round which its table reports."""
 
 import functools
 import json
@@ -20,9 +20,9 @@ _ROUND = "model_round.json"
 
 def chosen_by(cell: Cell, metric: str, result: str) -> str | None:
     """The column whose best row has the model to keep; None for the last row."""
-    if cell.patience is not None or (cell.workload.keeps_weights and result == "validation"):
+    if cell.patience is not None or result == "validation":
         return f"validation_{metric}"
-    return metric if cell.workload.keeps_weights and result == "best" else None
+    return metric if result == "best" else None
 
 
 def chosen_round(rows: _stopping.Rows, column: str | None, order: Callable) -> int:
@@ -32,7 +32,7 @@ def chosen_round(rows: _stopping.Rows, column: str | None, order: Callable) -> i
 
 
 def kept_round(folder: Path) -> int | None:
-    """The round of the language model in the folder of a run, if it says so."""
+    """The round of the model in the folder of a run, if it says so."""
     return _files.read_json(folder / _ROUND)["round"] if (folder / _ROUND).exists() else None
 
 
@@ -64,7 +64,7 @@ class Keeper:
             self._write_arrays(state, params)
         if is_only_copy:
             messages.note(f"The trained model is in {run.folder / kept.FILE}, which experiment.load_model reads")
-        if cell.workload.keeps_weights and keeps is not False and run.writer:
+        if (keeps or (cell.workload.keeps_weights and keeps is None)) and run.writer:
             _files.write(run.folder / _ROUND, json.dumps({"round": round}))
 
     def finish(self, state: Tree, last: int, chosen: int) -> None:

@@ -4,9 +4,14 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from jfed.experiment.cell import Cell
+from jfed.report._numbers import diverged_from
 
 Rows = Sequence[Mapping[str, Any]]
+
+_SIGNS = ("loss", "train_loss", "dropped")  # the columns that show divergence
 
 
 def ends(rows: Rows, cell: Cell, metric: str, order: Callable) -> bool:
@@ -30,9 +35,14 @@ def ends(rows: Rows, cell: Cell, metric: str, order: Callable) -> bool:
 
 
 def since_best(rows: Rows, column: str, order: Callable) -> int:
-    """The number of evaluations after the first one that is best in a column; all, if none is finite."""
+    """The number of evaluations after the first one that is best in a column; all, if none is finite.
+
+    As in a table, no evaluation counts from the one on at which a run has diverged.
+    """
     scores = [row.get(column) for row in rows]
-    finite = [place for place, score in enumerate(scores) if _is_finite(score)]
+    signs = {name: np.array([row.get(name) for row in rows], float) for name in _SIGNS if name in rows[-1]}
+    is_lost = diverged_from(signs) if signs else np.zeros(len(rows), bool)
+    finite = [place for place, score in enumerate(scores) if _is_finite(score) and not is_lost[place]]
     return len(rows) - 1 - order(finite, key=scores.__getitem__, default=-1)
 
 

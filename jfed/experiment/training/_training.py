@@ -204,7 +204,7 @@ def is_done(folder: Path, cell: Cell, goal: Goal) -> bool:
 
 def _lacks_last_model(folder: Path, cell: Cell, goal: Goal) -> bool:
     """Whether another `result` asks a finished run for the model in its checkpoint; any other is only warned of."""
-    stored = _keeping.kept_round(folder) if cell.workload.keeps_weights and goal.keep_models is not False else None
+    stored = _keeping.kept_round(folder) if goal.keep_models is not False else None
     if stored is None:
         return False
     rows = report.rows(folder)
@@ -323,8 +323,7 @@ def _donates(cell: Cell, state: Tree) -> bool:
 
 def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
     """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
-    lacks_best = cell.patience is not None and goal.keep_models and not (run.folder / kept.FILE).exists()
-    if lacks_best and checkpoint.latest(run.checkpoints) is not None:
+    if _lacks_chosen_model(run, cell, goal):
         messages.note(f"{title} starts again, to keep the model of its best round.")
         (run.folder / "summary.json").unlink(missing_ok=True)
         _files.remove_folder(run.checkpoints)
@@ -340,6 +339,19 @@ def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
     elif run.finished and step is None:
         messages.note(f"{title} starts again, since it has no checkpoint. Give keep_models=True to keep one.")
     (run.folder / "summary.json").unlink(missing_ok=True)
+
+
+def _lacks_chosen_model(run: report.Run, cell: Cell, goal: Goal) -> bool:
+    """Whether a run must start again, since the model to keep is that of a round before its checkpoint."""
+    step, column = checkpoint.latest(run.checkpoints), _keeping.chosen_by(cell, goal.metric, goal.result)
+    if step is None or column is None or not goal.keep_models or (run.folder / kept.FILE).exists():
+        return False
+    if cell.patience is not None:
+        return True
+    if cell.workload.keeps_weights or "secret" in cell.probes:  # which would cost too much time, or privacy
+        return False
+    rows = report.rows(run.folder)
+    return bool(rows) and _keeping.chosen_round(rows, column, goal.order or max) < step
 
 
 def _prune(run: report.Run, keeps_last: bool) -> None:
