@@ -5,7 +5,7 @@ import re
 
 import pytest
 from helpers.comparison_folders import seed, write
-from helpers.small_comparisons import TEST, TRAIN, caption_of, compared, planned
+from helpers.small_comparisons import TEST, TRAIN, caption_of, cells_of, compared, planned
 
 from jfed import report
 from jfed.experiment import _words, registry
@@ -172,3 +172,15 @@ def test_a_table_defines_the_columns_of_peers(tmp_path):
     result = compared(["fedavg", "adapt_then_combine"], tmp_path, cohort=None, resume=True)
     assert "between peers" not in alone + result.table() and "between peers" in result.table(columns=["bytes_up"])
     assert "average of the peers' models" in result.table(columns=["averaged_accuracy"])
+
+
+@pytest.mark.parametrize(
+    "method, tested, options, words",
+    [
+        ("ifca", "personal", {"test": 0.2}, "the model of each client's cluster"),
+        ("vertical", "global", {"parties": ["a=0", "b"], "model": "mlp:4", "cohort": ...}, "the split network"),
+    ],
+)
+def test_it_names_the_models_that_are_neither_global_nor_personal(method, tested, options, words):
+    cells = cells_of([method], **options)
+    assert f"Tested: {words}" in caption_of(cells, tested=tested)

@@ -192,8 +192,8 @@ def _tested(algorithm: Algorithm, declared: declare.Method, who: Clients) -> Tes
     if who.share_tests:
         return "everyone"
     raise ValueError(
-        "compare(test): a method has personal models, which need each client's own test examples; give test=0.2, "
-        "to hold out that share of them."
+        "compare(test): a method has personal models, or one for each cluster or architecture, which need each "
+        "client's own test examples; give test=0.2, to hold out that share of them."
     )
 
 

@@ -6,9 +6,10 @@ calls. Where the facts of cells differ, the caption says whose they are.
 
 import dataclasses
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from jfed import algorithms
 from jfed._training import _declaration
 from jfed.experiment import _by_name, _dp_fedavg, _words
 from jfed.experiment._attacks import factories
@@ -104,6 +105,8 @@ _TESTED = {
     "peers": "each peer's own model, as a mean over peers",
     "everyone": "each client's personal model, as a mean over clients",
 }
+_OF_GROUPS: dict[Callable, str] = dict.fromkeys((algorithms.ifca, algorithms.cfl), "the model of each client's cluster")
+_OF_GROUPS |= {algorithms.feddf: "the server's model of each client's architecture"}
 
 
 def facts(cell: Cell, traced: Traced) -> Facts:
@@ -339,6 +342,11 @@ def _tested(cell: Cell, traced: Traced) -> str:
     if traced.tested == "personal" and cell.following and cell.following.protocol.local_models:
         if dataclasses.replace(cell.first(), following=None).made().algorithm.personal is None:
             return "each client's model after its local training"
+    if traced.tested == "personal":
+        own = (text for method, text in _OF_GROUPS.items() if _by_name.rests_on(cell.declared, method))
+        return next(own, _TESTED["personal"])
+    if traced.tested == "global" and cell.blueprint.parties is not None:
+        return "the party's own model" if cell.blueprint.parties[1] is None else "the split network"
     if traced.tested == "global" and cell.declared.clients == "all" and traced.has_personal:
         return "the average of the peers' models, which no peer holds"
     if traced.tested == "global" and cell.declared.before_test is not None:
