@@ -19,6 +19,7 @@ _COMMANDS = {
     "check": "check",
     "compare": "compare",
     "list": "list_names",
+    "predict": "predict",
     "profile": "profile",
     "report": "write_report",
 }  # their functions
@@ -32,6 +33,7 @@ commands:
   quickstart   trains 1000 clients on images that come with jfed
   compare      compares methods over seeds, with a table, a figure and a page
   list         shows the methods, models, data sets and all else that has a name
+  predict      predicts the rows of a table with a model that a comparison kept
   report       writes a page of one or more run folders, side by side
   profile      shows where a round spends its time, by layer
   check        tests your GPU or TPU, and tunes a model's round for it

@@ -18,7 +18,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, paper, runs, stored, wrappers
+from released import adapter, comparisons, paper, runs, stored, tables, wrappers
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
@@ -490,3 +490,15 @@ def test_a_wrapped_method_of_0_7_goes_on_with_a_value_that_its_baseline_refuses(
     with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method"):
         resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True)
     np.testing.assert_allclose(resumed["pooled"], further["pooled"], rtol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", tables.COMPARISONS)
+def test_a_table_of_0_7_resumes_with_the_encoding_that_it_began_with(name, tmp_path, monkeypatch):
+    shutil.unpack_archive(RELEASED / "tables_522a9e8.zip", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        tables.losses(name, 2, name, resume=True)  # which writes the files about its data anew
+        resumed = tables.losses(name, 3, name, resume=True)
+    np.testing.assert_allclose(resumed, json.loads(Path("ends.json").read_text())[name], rtol=1e-5)
+    assert any("keep the encoding" in str(one.message) for one in caught) == (name == "other_columns")

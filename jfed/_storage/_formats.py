@@ -18,6 +18,7 @@ CODE = 1  # jfed_code.json, beside a copy of the user's files
 WARNINGS = 1  # jfed_warnings.json
 CHOICES = 1  # jfed_choices.json
 RULES = 1  # of a table; a later format adds the key "format"
+ENCODING = 1  # encoding.json; a later format adds the key "format"
 EXAMPLES = 1  # the manifest of `data.save_memory_mapped`
 SNAPSHOT = 1  # the header of a Python state within a checkpoint
 ADAPTER = 1  # "jfed_format" in the metadata of its safetensors

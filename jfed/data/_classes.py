@@ -55,6 +55,18 @@ def in_order(names: Collection[str]) -> list[str]:
     return sorted(sorted(names), key=int) if all(map(WHOLE.fullmatch, names)) else sorted(names)
 
 
+def declared(column: Any, missing: Collection[str] = ()) -> list[str]:
+    """The classes that a `pandas.Categorical` of words declares, without those that mean a missing value; else none."""
+    categories = getattr(getattr(column, "dtype", None), "categories", None)
+    if categories is None or not all(isinstance(one, str) for one in categories):
+        return []
+    names = [name for name in dict.fromkeys(map(_names.word, categories)) if name.casefold() not in {"", *missing}]
+    are_numbers = all(_cells.number(name, ".") is not None for name in names)
+    if are_numbers and names in (sorted(names), sorted(names, key=float)):  # as astype("category") orders them
+        return []
+    return [name for name in names if name in without_none(names)]
+
+
 def without_none(labels: Collection[str]) -> set[str]:
     """The labels but the empty one and -100, which is a class only beside a label below -1, or in -100, 0, 100."""
     others = {*labels} - {"", _NO_LABEL}

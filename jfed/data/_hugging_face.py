@@ -16,7 +16,11 @@ from jfed._storage import _files
 from jfed.data.download import with_progress
 
 _ROWS_A_READ = 256
+_VERTICAL = ("VerticalEvenPartitioner", "VerticalSizePartitioner")
 _REREAD = 8  # rows, to notice a random transform
+
+CLIENT = "jfed client"
+"""The column of a frame that numbers the data sets of a list."""
 
 Splits = dict[str, Any]
 """By the name of each part its `Dataset`, or a list with the `Dataset` of each client."""
@@ -109,6 +113,27 @@ def columns_of(dataset: Any, feature: str) -> list[str]:
     return [name for name, one in dataset.features.items() if _is_a(one, "datasets", feature)]
 
 
+def is_table(value: Any) -> bool:
+    """Whether a value is a `Dataset` without a transform, in which each cell is one number or text."""
+    if not _is_a(value, "datasets", "Dataset") or has_transform(value):
+        return False
+    return {*columns_of(value, "Value"), *columns_of(value, "ClassLabel")} == {*value.column_names}
+
+
+def frame_of(part: Any) -> Any:
+    """A `pandas.DataFrame` in which each `ClassLabel` is a `Categorical`; for a list, with the column `CLIENT`."""
+    import pandas  # which `datasets` requires
+
+    if isinstance(part, list):
+        frames = [frame_of(one).assign(**{CLIENT: client}) for client, one in enumerate(part)]
+        return pandas.concat(frames, ignore_index=True)
+    frame = part.to_pandas()
+    for name in columns_of(part, "ClassLabel"):
+        names = part.features[name].names
+        frame[name] = pandas.Categorical(frame[name].map(dict(enumerate(names))), list(dict.fromkeys(names)))
+    return frame
+
+
 def transformed(dataset: Any, columns: Sequence[str] | None = None) -> dict[str, list[Any]]:
     """Reads the rows that a transform yields, with arrays for tensors and images; by default all their columns."""
     rows: dict[str, list[Any]] = {}
@@ -142,6 +167,11 @@ def _is_part(value: Any) -> bool:
 def _part(value: Any) -> Any:
     if not is_partitioner(value):
         return list(value) if type(value) is tuple else value
+    if any(_is_a(value, "flwr_datasets.partitioner", name) for name in _VERTICAL):
+        raise ValueError(
+            f"{type(value).__name__}: it divides columns, and clients have rows. Give the data set itself, and the "
+            "columns of each party as in parties={'bank': ['age'], 'shop': None}, for the method vertical."
+        )
     if not value.is_dataset_assigned():
         raise ValueError(
             f"{type(value).__name__}: the partitioner has no data set. Assign its .dataset, or give it as `partition`."

@@ -1,6 +1,7 @@
 """Makes arrays of tables as people have them: numbers, words and gaps in columns, from spreadsheets and databases."""
 
 import itertools
+import math
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -75,22 +76,21 @@ def read_table(
     | a column of numbers | one column, unchanged; a gap is the mean |
     | a column of words | one column of 0 and 1 for each word; a gap is all 0 |
     | a column with gaps | besides, a column that is 1 where the value is missing |
-    | words as labels | 0, 1, ... in alphabetical order; -100 stays, and means no label |
+    | words as labels | 0, 1, ... by the alphabet, or as a `Categorical` orders them; -100 stays, and means no label |
 
     The encoding, the separator, the decimal comma and titles above the header are detected. If most cells of a column
     are numbers, any other word in it is an error, unless `words` names the column. Rows are left out only if all their
     cells are empty.
 
-    `read_table("test.csv", like=train)` reads a second table into the columns and classes of the first. Columns that it
-    lacks and words that are new count as missing; without labels there is no "y". Its labels may be spelled otherwise,
-    as in "Yes" for "yes" or 1.0 for True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder,
-    as a file that `like` takes too.
+    `read_table("test.csv", like=train)` reads a second table into the columns and classes of the first. A column that
+    it lacks counts as missing, with a warning. New words count as missing too; they get a note, as do gaps in a column
+    that had none. Without labels there is no "y". Its labels may be spelled otherwise, as in "Yes" for "yes" or 1.0 for
+    True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like` takes too.
 
     Quotation marks enclose cells, unless a row of a TSV file shows that they are ordinary characters, as in GLUE. A
     quoted cell that spans several lines is ambiguous if each line also looks like a whole row. It is read as one cell
     in a CSV file and as several rows in a TSV file, with a warning until you give `quoted`. Without `sheet`, the first
-    sheet of an Excel file is read, or the only key of a JSON file that has rows. A new word in a feature of a second
-    table gets a note.
+    sheet of an Excel file is read, or the only key of a JSON file that has rows.
 
     Args:
       path: the file, a list of files with the same columns, a folder of `datasets`' `save_to_disk`, a frame or a list
@@ -118,10 +118,7 @@ def read_table(
     """
     if isinstance(like, str | os.PathLike):
         _formats.check_file(_files.located(like), _formats.RULES)
-        saved = _files.read_json(_files.located(like))
-        if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
-            raise ValueError(f"read_table(like={like}): it holds no rules; write it by report.save(run, rules=...).")
-        like = Rules(*(saved[name] for name in Rules._fields))
+        like = stored_rules(_files.read_json(_files.located(like)), like)
     rules = like.rules if isinstance(like, Table) else like
     if rules is not None:
         has_other_gaps = missing is not _NOT_GIVEN and listed(missing) != listed(rules.missing)
@@ -144,7 +141,7 @@ def read_table(
     known: dict[Any, Any] = {label: rules.classes or 0.0} | rules.columns if rules else dict.fromkeys(words, True)
     known[client] = True
     plain = [name for name, one in known.items() if name is not None and isinstance(one, bool | list)]
-    marks = ["", *(one for mark in map(str, missing) for one in (mark, mark.lower(), mark.upper()))]
+    marks = _names.in_any_case(missing)
     what = _cells.Asked(
         "read_table", asked, plain, marks, some=rules is not None, leave_out=leave_out, others=not leaves
     )
@@ -154,7 +151,10 @@ def read_table(
     if needs_features and not all(leaves.values()):
         raise ValueError(f"{cells.where}: no column is left to learn from; leave out fewer.")
     absent = {name: np.nan for name in features if name not in cells.frame}
-    cells = cells._replace(frame=cells.frame.assign(**absent))
+    if absent:
+        lacks = f"{cells.where}: it lacks the columns {shown(list(absent))}, which count as missing"
+        messages.warn(messages.DoubtfulData, lacks, "Write their names as in the first table, or add empty columns")
+    cells = cells._replace(frame=cells.frame.assign(**absent, **_named_classes(cells, known)))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
@@ -166,6 +166,8 @@ def read_table(
                 _names.check_count(cells.where, name, column.learned)
             if rules is None:
                 _check_dates(cells, name, column)
+            elif name not in rules.gaps and name not in absent:
+                _report_gaps(cells, name, column)
         return column
 
     found = _all_columns(read_column, held)
@@ -185,11 +187,9 @@ def read_table(
     _limits.check(cells.where, len(cells.frame) * width, _limits.VALUES, "values", "name columns in leave_out=")
     names, examples = {}, {}
     for leaf, own in leaves.items():
-        made = [pair for name in own for pair in _features(cells, name, found[name], name in rules.gaps)]
-        names[leaf] = [name for name, _ in made]
-        examples[leaf] = (
-            _side_by_side([one for _, one in made]) if made else np.zeros((len(cells.frame), 0), np.float32)
-        )
+        made = [one for name in own for one in _features(cells, name, found[name], name in rules.gaps)]
+        names[leaf] = [feature for name in own for feature in feature_names(rules, name)]
+        examples[leaf] = _side_by_side(made) if made else np.zeros((len(cells.frame), 0), np.float32)
     if label in found:
         y = found[label].value
         whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31
@@ -197,6 +197,30 @@ def read_table(
     owner, clients = (found[client].value, found[client].learned) if client in found else (None, [])
     count = {name: int(column.gap.sum()) for name, column in found.items() if column.gap.any()}
     return Table(examples, owner, names, rules.classes, clients, count, rules)
+
+
+def stored_rules(saved: Any, where: Any) -> Rules:
+    """The rules that JSON holds; null is a mean that is not known."""
+    if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
+        raise ValueError(f"read_table(like={where}): it holds no rules; write it by report.save(run, rules=...).")
+    rules = Rules(*(saved[name] for name in Rules._fields))
+    return rules._replace(columns={name: math.nan if x is None else x for name, x in rules.columns.items()})
+
+
+def feature_names(rules: Rules, column: str) -> list[str]:
+    """The names of the features that a column becomes."""
+    learned = rules.columns[column]
+    names = [f"{column}={word}" for word in learned] if isinstance(learned, list) else [column]
+    return names + [f"{column} missing"] * (column in rules.gaps)
+
+
+def _named_classes(cells: _cells.Cells, known: Mapping[str, Any]) -> dict[str, Any]:
+    """The names in the columns of a `ClassLabel`, whose cells are numbers, where the first table has names."""
+    return {
+        column: cells.frame[column].astype(object).map(dict(enumerate(names)))
+        for column, names in cells.class_names.items()
+        if column in cells.frame and isinstance(known.get(column), list) and {*names} & {*known[column]}
+    }
 
 
 class _Column(NamedTuple):
@@ -252,9 +276,10 @@ def _column(
         value = np.array([np.nan if one is None else one for one in numbers])[place]
         gap = np.array([not text for text in texts])[place] | np.isin(value, marks)
         wrong = ~gap & np.isnan(value)
-        if plain or known is None and wrong.any() and 2 * wrong.sum() >= (~gap).sum():
+        declared = _classes.declared(cells.frame[name], absent) if is_label and known in (None, True) else []
+        if plain or declared or known is None and wrong.any() and 2 * wrong.sum() >= (~gap).sum():
             if is_label:
-                return _of_classes(cells.where, name, texts, place, known)
+                return _of_classes(cells.where, name, texts, place, declared or known)
             kinds = _kinds(cells.where, name, {*texts} - {""}, known, int((~gap).sum()))
             value = _places(cells.where, name, texts, kinds)[place]
             return _Column(value, value < 0, kinds)
@@ -306,15 +331,24 @@ def _places(where: Any, name: str, texts: list[str], kinds: list[str]) -> np.nda
     return np.array([order.get(text, -1) for text in texts])
 
 
-def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> Iterator[tuple[str, np.ndarray]]:
-    """The columns that a column becomes, each with its name; `flag`: also one that is 1 in gaps."""
+def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> Iterator[np.ndarray]:
+    """The columns that a column becomes, as `feature_names` lists them; `flag`: also one that is 1 in gaps."""
     value, gap, learned = column
     if not isinstance(learned, list):
-        yield name, _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
+        yield _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
     else:
-        yield from ((f"{name}={word}", value == i) for i, word in enumerate(learned))
+        yield from (value == i for i in range(len(learned)))
     if flag:
-        yield f"{name} missing", gap
+        yield gap
+
+
+def _report_gaps(cells: _cells.Cells, name: str, column: _Column) -> None:
+    """Says what fills the gaps in a column of numbers that had none in the first table."""
+    if isinstance(column.learned, list) or not column.gap.any():
+        return
+    if math.isnan(column.learned):
+        raise cells.error(name, column.gap, ", and the model has no value for a gap in this column; fill it in.")
+    messages.note(f"{cells.describe(name, column.gap)}, and gets the mean of the first table, which had no gap.")
 
 
 def _side_by_side(columns: list[np.ndarray]) -> np.ndarray:

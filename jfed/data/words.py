@@ -153,10 +153,9 @@ def _divided(words: Words, max_examples: int) -> Words:
 def _read(source: Any, text: str, client: str | None, form: dict[str, Any]) -> _cells.Cells:
     if odd := form.keys() - {*_cells.Format._fields}:
         raise TypeError(f"read_words() got an unexpected keyword argument {min(odd)!r}.")
-    usual: dict[str, Any] = dict.fromkeys(_cells.Format._fields) | {"sheet": 0}
     wanted = [name for name in (text, client) if name]
     asked = _cells.Asked("read_words", wanted, wanted, ("",), texts=[text])
-    return _frames.read(source, asked, _frames.checked("read_words", _cells.Format(**usual | form)))
+    return _frames.read(source, asked, _frames.checked("read_words", _cells.format_of(form)))
 
 
 def _sentences(text: str) -> Sentences:

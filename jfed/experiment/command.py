@@ -1,4 +1,4 @@
-"""The commands `jfed check`, `jfed compare`, `jfed list`, `jfed profile` and `jfed report`."""
+"""The commands `jfed check`, `jfed compare`, `jfed list`, `jfed predict`, `jfed profile` and `jfed report`."""
 
 import contextlib
 import dataclasses
@@ -130,6 +130,14 @@ def compare(arguments: Sequence[str]) -> None:
 def list_names(arguments: Sequence[str]) -> None:
     """Prints the kinds of names that a comparison knows, the names of some kinds, or those that have a word."""
     _print(_listing.text, _parser.parsed(List, arguments, "jfed list").kinds)
+
+
+def predict(arguments: Sequence[str]) -> None:
+    """Writes the predictions of a kept model for the rows of a table, and prints the path of that file."""
+    from jfed.experiment import _predict_command  # which loads the readers of tables
+
+    options = _parser.parsed(_predict_command.Predict, arguments, "jfed predict")
+    script.as_script(options.run)
 
 
 def profile(arguments: Sequence[str]) -> None:

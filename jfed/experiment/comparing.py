@@ -22,7 +22,7 @@ from jfed._programs import _executables
 from jfed._storage import _files
 from jfed._training import _choices
 from jfed.core import Tree
-from jfed.experiment import _by_name, _released, _words, protocols
+from jfed.experiment import _by_name, _released, _words, kept, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import host_metrics
 from jfed.experiment._workloads.choice import Workloads
@@ -128,10 +128,12 @@ def compare(
         result of `data.read_table` or `data.read_images`; the arguments of these readers are then values too, and
         `task` is "classification" or "regression". A model by name sees the bytes of images as [0, 1], and a
         `models.Model` gets the bytes. `partition` or `num_clients` pools the clients of a file, and draws new ones.
+        A folder of tables, or a dict of them by name, has a client for each file; with `id`, a party for each.
         A graph, as `graphs.read` takes it, has the defaults `protocols.FOR_GRAPHS`, and adds `local_only`.
       test: examples; a `Population` of the same clients; a share of each client's examples to hold out, such as 0.2;
-        or the path of a second table. With a `Population` or a share, methods are tested with their personal or adapted
-        models. None takes the test part of the data, or else holds out a fifth, the same for all methods and seeds.
+        or a second table, or one for each site. With a `Population`, a share, or a table that names the clients,
+        methods are tested with their personal or adapted models. None takes the test part of the data, or else holds
+        out a fifth, the same for all methods and seeds.
       rounds: of each run; by default those of the protocol, or else 100.
       seeds: runs of each method in each setting; by default 3, or as many as the seed of a `job` needs.
       settings: lists of values, run in all combinations, such as `{"epochs": [1, 5]}`; dicts of values by label;
@@ -189,7 +191,9 @@ def compare(
     """
     rounds, seeds, last = (_by_name.meant("", number) for number in (rounds, seeds, last))
     _check_arguments(seeds, last, resume)
-    if type(model) is tuple and len(model) == 2 and hasattr(model[0], "init"):  # the result of `load_model`
+    if isinstance(model, kept._Loaded) and hasattr(model, "start"):
+        model, values = model.model, {"start_from": model.start} | values
+    elif isinstance(model, tuple) and not hasattr(model, "init") and len(model) == 2 and hasattr(model[0], "init"):
         model, values = model[0], {"start_from": model[1]} | values
     train, test = corpora.listed(train), corpora.listed(test)
     shared = {"model": model, "test": test, "rounds": rounds, "tune": tune or {}, "grid": grid or {}} | values
@@ -211,7 +215,8 @@ def compare(
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         is_dry = _dry_run.is_asked(options.get("dry_run"))
-        workloads = _planning.workloads_of(design, options, validates=validates, is_dry=is_dry)
+        resumed = target.folder if target.resumes and not _is_on(options, "retrain_changed") else None
+        workloads = _planning.workloads_of(design, options, resumed, validates=validates, is_dry=is_dry)
         with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
             with _choices.using(target.choices()), _hardware.absent(_dry_run.accelerator_of(options.get("dry_run"))):
                 return _compared(design, options, workloads, target, doubts)
@@ -330,7 +335,8 @@ def _save_data(
 ) -> None:
     """Writes what is known about the data: into the comparison's folder, or that of each cell with data of its own."""
     for place, run in runs.items():
-        of_setting, _ = workloads.of_setting(design.settings[call.cells[place].setting])
+        setting = call.cells[place].setting
+        of_setting, _ = workloads.of_setting(setting, design.settings[setting])
         report.save(
             whole if of_setting is workloads else run, **workloads.once(("files", of_setting), of_setting.files)
         )

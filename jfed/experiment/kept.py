@@ -2,7 +2,9 @@
 
 `models.npz` in the folder of a run is a file of numpy. It has an array for each parameter, under `global/PATH` for the
 global model and under `ID/PATH` for the model of a client. 16-bit floats are stored as float32. `blueprint.json`
-beside it says how the model was built when these were trained.
+beside it says how the model was built when these were trained, and `encoding.json` what its inputs and outputs mean.
+
+A folder with only `models.npz`, `blueprint.json` and `rules.json` holds one model of a table, and no run.
 """
 
 import contextlib
@@ -10,9 +12,9 @@ import functools
 import json
 import os
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,13 +27,37 @@ from jfed.core import Population, Tree
 from jfed.experiment import _released
 from jfed.experiment._workloads import choice
 from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment._workloads.data import encoding
 from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
 from jfed.report._cells import key_of, seed_folder
+from jfed.report._folder import _plain
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.table import Rules
 
 FILE = "models.npz"
 _BLUEPRINT = "blueprint.json"
 _GLOBAL = "global"
+
+
+class _Start(NamedTuple):
+    """A value of `start_from`: the parameters of a loaded model, with what it expects of the data."""
+
+    params: Tree
+    encoding: encoding.Encoding
+    standardises: bool  # whether that model does it by itself
+
+
+class _Pair(NamedTuple):
+    model: Any
+    params: Tree
+
+
+class _Loaded(_Pair):
+    """The result of `load_model`, which is released as a pair, and so cannot gain a field."""
+
+    start: _Start
 
 
 def write(folder: Path, made: Made, declared: declare.Method, state: Tree, population: Population) -> None:
@@ -45,6 +71,19 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
       population: the clients or peers.
     """
     algorithm = made.algorithm
+    with _writing(folder) as add:
+        if algorithm.personal is None or declared.global_model or declared.tested == "peers":
+            add(_GLOBAL, made.global_model(state, population))
+        if algorithm.personal is not None:
+            is_on_host = _offload.holds(state) or _snapshots.holds(state)
+            personal = algorithm.personal if is_on_host else jax.jit(algorithm.personal)
+            for client in range(len(population.size)):  # one at a time, since all may not fit into memory
+                add(str(client), personal(state, client))
+
+
+@contextlib.contextmanager
+def _writing(folder: Path) -> Iterator[Callable[[str, Tree], None]]:
+    """Yields `add(owner, params)`; the file of models is replaced when the block ends."""
     with _files.replacing(folder / FILE) as stream, zipfile.ZipFile(stream, "w") as archive:
 
         def add(owner: str, params: Tree) -> None:
@@ -53,13 +92,16 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
                 with archive.open(f"{owner}/{path}.npy", "w", force_zip64=True) as file:
                     np.lib.format.write_array(file, np.asarray(fetched(x), np.float32 if is_short else None))
 
-        if algorithm.personal is None or declared.global_model or declared.tested == "peers":
-            add(_GLOBAL, made.global_model(state, population))
-        if algorithm.personal is not None:
-            is_on_host = _offload.holds(state) or _snapshots.holds(state)
-            personal = algorithm.personal if is_on_host else jax.jit(algorithm.personal)
-            for client in range(len(population.size)):  # one at a time, since all may not fit into memory
-                add(str(client), personal(state, client))
+        yield add
+
+
+def _write_model(folder: Path, params: Tree, blueprint: Blueprint, rules: "Rules") -> None:
+    """Writes the folder of one model, for `jfed predict` and `start_from`; `rules.classes` names its logits."""
+    folder.mkdir(parents=True, exist_ok=True)
+    write_blueprint(folder, blueprint)
+    _files.write(folder / encoding.RULES, json.dumps(_plain(rules, "rules"), allow_nan=False))
+    with _writing(folder) as add:
+        add(_GLOBAL, params)
 
 
 def write_blueprint(folder: Path, blueprint: Blueprint) -> None:
@@ -151,11 +193,18 @@ def load_model(
         cure = "resume the comparison with keep_models=True, or --keep-models"
         raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
     blueprint = read_blueprint(path.parent) or _released.blueprint(stored, plans[method, setting].facts)
+    loaded = _Loaded(*_loaded(path.parent, blueprint, model, client, f"load_model({method!r}, client={client})"))
+    loaded.start = _Start(loaded.params, encoding.read(path.parent), blueprint.inputs is not None)
+    return loaded
+
+
+def _loaded(folder: Path, blueprint: Blueprint, model: Any, client: int | None, where: str) -> tuple[Any, Tree]:
+    """The model in a folder with its parameters."""
     built = choice.kept_model(blueprint, model)
-    leaves = _read(path, _GLOBAL if client is None else str(client))
+    leaves = _read(folder / FILE, _GLOBAL if client is None else str(client))
     if not leaves:
         cure = "it has no global model, so give client=0" if client is None else "it has no model of this client"
-        raise ValueError(f"load_model({method!r}, client={client}): {cure}.")
+        raise ValueError(f"{where}: {cure}.")
     like = jax.eval_shape(built.init, jax.random.key(0))
     if tree.by_path(like).keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices
         return built, jax.tree.map(jnp.asarray, tree.nested(leaves))

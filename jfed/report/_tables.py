@@ -400,13 +400,16 @@ def _split_caption(caption: str) -> tuple[str, str]:
     return caption[:end], caption[end:].lstrip()
 
 
+def as_text(value: str) -> str:
+    """A cell of a CSV file that a spreadsheet does not take for a formula."""
+    return re.sub(r"^(?=\s*[=+@-])", "'", escape_controls(value))
+
+
 def _csv(cells: Sequence[tuple[str, str]], columns: Sequence[Column]) -> str:
     """Means and deviations as numbers in columns of their own, empty where a seed has none."""
 
     def plain(value: Any) -> str:
-        if not isinstance(value, str):
-            return str(value)
-        return re.sub(r"^(?=\s*[=+@-])", "'", escape_controls(value))  # else a spreadsheet takes it for a formula
+        return as_text(value) if isinstance(value, str) else str(value)
 
     def numbers(values: np.ndarray | str) -> list[str]:
         if isinstance(values, str) or not np.isfinite(values).all():

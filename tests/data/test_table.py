@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jfed import _machine, data, report
+from jfed import _machine, data, messages, report
 from jfed.data.table import MISSING
 
 RNG = np.random.default_rng(0)
@@ -178,14 +178,15 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
     run = report.open_run(tmp_path / "run", {})
     report.save(run, rules=first.rules)
     for like in (first, first.rules, run.folder / "rules.json"):
-        second = table(tmp_path, "state,age\nwell,30\nwell,\n", label=None, client=None, like=like)
+        with pytest.warns(messages.DoubtfulData, match=r"it lacks the columns \['sugar'\]"):
+            second = table(tmp_path, "state,age\nwell,30\nwell,\n", label=None, client=None, like=like)
         assert (second.names, second.examples["y"].tolist()) == (first.names, [1, 1])
         age, sugar = first.rules.columns["age"], first.rules.columns["sugar"]
         np.testing.assert_allclose(second.examples["x"], [[30, sugar, 1], [age, sugar, 1]], rtol=1e-6)
         assert second.missing == {"age": 1, "sugar": 2}
     assert "y" not in table(tmp_path, "age,sugar\n30,5\n", label=None, client=None, like=first).examples
     with pytest.raises(ValueError, match="line 2: 'state' is 'dead'; the first table has no such class"):
-        table(tmp_path, "state,age\ndead,30\n", client=None, like=first)
+        table(tmp_path, "state,age,sugar\ndead,30,5\n", client=None, like=first)
     with pytest.raises(ValueError, match="it holds no rules"):
         table(tmp_path, CLEAN, like=run.folder / "config.json")
     with pytest.raises(ValueError, match="the first table decides"):

@@ -77,23 +77,24 @@ def test_parties_name_the_columns_of_a_frame():
 @pytest.mark.parametrize("age", ["old", np.nan])
 def test_a_frame_that_needs_encoding_is_sent_to_the_reader_of_tables(age):
     train = in_frame(small_comparisons.TRAIN)
+    train["x"]["age"] = ["young" if age == "old" else 20.0, age] * 120
+    problem.close(data_of(train, 0.2), data_of(train["x"].assign(buys=train["y"]), 0.2, label="buys"))
     with pytest.raises(ValueError, match="words, categories, missing values"):
-        data_of(train | {"x": train["x"].assign(age=age)}, 0.2)
+        data_of(small_comparisons.TRAIN, 0.2, {"own": {"train": train}})
 
 
-def test_columns_in_another_order_and_a_frame_without_a_label_are_refused():
+def test_columns_in_another_order_are_matched_by_name_and_a_frame_without_a_label_is_refused():
     train, test = in_frame(small_comparisons.TRAIN), in_frame(small_comparisons.TEST)
     reversed_ = test | {"x": test["x"][COLUMNS[::-1]]}
-    with pytest.raises(ValueError, match="test.: its frame has the columns in another order"):
-        data_of(train, reversed_)
-    with pytest.raises(ValueError, match="validation.: its frame has the columns in another order"):
-        data_of(train, test, validation=reversed_)
-    with pytest.raises(ValueError, match=r"tests\['later'\].: its frame has the columns in another order"):
-        data_of(train, test, tests={"later": reversed_})
-    with pytest.raises(ValueError, match="public_data.: its frame has the columns in another order"):
-        data_of(train, test, public_data=reversed_, standardise=True)
-    with pytest.raises(ValueError, match="test.: its frame has the columns in another order"):
-        data_of(train["x"].assign(buys=train["y"]), reversed_, label="buys")
+
+    def further_sets(part, train=train, **options):
+        sets = {"validation": part, "tests": {"later": part}, "public_data": part, "standardise": True}
+        [cell] = small_comparisons.cells_of(["fedavg"], train=train, test=part, model="mlp:4", **sets | options)
+        return cell.clients.of_seed(0), cell.clients.for_tuning(), cell.blueprint.inputs
+
+    problem.close(further_sets(reversed_), further_sets(test))
+    table = train["x"].assign(buys=train["y"])
+    problem.close(*(further_sets(part, table, label="buys", public_data=...) for part in (reversed_, test)))
     with pytest.raises(ValueError, match="it is a whole DataFrame"):
         data_of(train, test, validation=test["x"])
     with pytest.raises(ValueError, match="needs the column to predict"):

@@ -84,15 +84,15 @@ FAULTS = [
     ),
     Fault(
         "porting: a frame of test examples may have its columns in another order",
-        "jfed/experiment/_workloads/data/frames.py",
-        "own != other and sorted(own) == sorted(other)",
-        "False",
+        "jfed/experiment/_workloads/data/alignment.py",
+        "(names == wanted or ",
+        "(sorted(names) == sorted(wanted) or ",
         "tests/experiment/test_frames.py -k another_order",
     ),
     Fault(
         "porting: missing values of a frame reach the model",
         "jfed/experiment/_workloads/data/frames.py",
-        " or np.isnan(array).any()",
+        " and not np.isnan(array).any()",
         "",
         "tests/experiment/test_frames.py -k needs_encoding",
     ),
@@ -147,9 +147,9 @@ FAULTS = [
     ),
     Fault(
         "porting: the columns of a frame are not compared with those of a table",
-        "jfed/experiment/_workloads/examples.py",
-        "frames.columns(train) or source.feature_names",
-        "frames.columns(train)",
+        "jfed/experiment/_workloads/data/further.py",
+        "wanted = rules or source.rules",
+        "wanted = None if has_table else rules",
         "tests/experiment/test_frames.py -k another_order",
     ),
     Fault(

@@ -68,6 +68,11 @@ class Format(NamedTuple):
     quoted: bool | None
 
 
+def format_of(options: Mapping[str, Any]) -> Format:
+    """The format that some options of `read_table` give, with its defaults for the others."""
+    return Format(None, None, None, 0, None, None)._replace(**{x: options[x] for x in Format._fields if x in options})
+
+
 class Asked(NamedTuple):
     """What the caller wants of the table."""
 

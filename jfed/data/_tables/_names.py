@@ -60,6 +60,11 @@ def is_mark(name: str) -> bool:
     return name.casefold() in _ALL_MARKS
 
 
+def in_any_case(missing: Iterable[Any]) -> list[str]:
+    """The cells that mean a missing value: the empty one, and each mark as given and in lower and upper case."""
+    return ["", *(one for mark in map(str, missing) for one in (mark, mark.lower(), mark.upper()))]
+
+
 def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
     """A message about the first two names that differ only as `_cells.folded` allows; "" if there are none."""
     spelled: dict[str, str] = {}

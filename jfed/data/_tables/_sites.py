@@ -67,13 +67,9 @@ def summary(path: Any, *, task: str | None = None, **options: Any) -> Summary:
 
 def header(path: Any, *, label: str | None = None, **options: Any) -> list[str]:
     """The names of a table's columns; `label` tells the header from titles, and `options` are `read_table`'s."""
-    form: dict[str, Any] = dict.fromkeys(_cells.Format._fields) | {"sheet": 0}
-    form |= {name: options[name] for name in form.keys() & options.keys()}
+    form = _cells.format_of(options | {"decimal": "."})  # which decides no name, and is then not looked for
     asked = _cells.Asked("read_table", [] if label is None else [label], [], [""], others=True)
-    # The decimal sign decides no name, and is then not looked for.
-    return list(
-        _frames.read(path, asked, _frames.checked("read_table", _cells.Format(**form | {"decimal": "."}))).frame
-    )
+    return list(_frames.read(path, asked, _frames.checked("read_table", form)).frame)
 
 
 def rules_of(summaries: Mapping[str, Summary]) -> Rules:

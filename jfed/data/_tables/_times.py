@@ -37,11 +37,10 @@ def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     import pandas as pd
 
     asked = _cells.Asked("compare", [column], [column], [""], some=False, leave_out=[], others=False)
-    form = dict.fromkeys(_cells.Format._fields) | {"sheet": 0} | form
-    cells = _frames.read(path, asked, _frames.checked("compare", _cells.Format(**form)))
+    cells = _frames.read(path, asked, _frames.checked("compare", _cells.format_of(form)))
     owner = np.zeros(len(cells.frame), int) if owner is None else owner
     written = _as_written(cells.frame[column])
-    numbers = written.str.replace(form["decimal"] or _decimal_sign(cells, written), ".")
+    numbers = written.str.replace(form.get("decimal") or _decimal_sign(cells, written), ".")
     times = pd.to_numeric(numbers, errors="coerce").to_numpy(float)
     if np.isnan(times[0]) or written.str.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d").all():
         dates = _dates(written)

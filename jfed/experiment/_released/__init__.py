@@ -54,6 +54,9 @@ def as_begun(cell: Cell, stored: Description) -> Cell:
         cell = cell.with_values({"rescale": False})
     if stored.begun_in == 3 and stored.blueprint is not None:
         cell = _with_stored_statistics(cell, stored.blueprint)
+    if cell.workload.origin and stored.blueprint and stored.blueprint.inputs and not cell.workload.blueprint.inputs:
+        # A loaded model was standardised once more.
+        cell = cell.with_workload(cell.workload.with_blueprint({"inputs": stored.blueprint.inputs}))
     return _format1.as_begun(cell) if stored.begun_in == 1 else _heads.as_begun(cell, stored)
 
 

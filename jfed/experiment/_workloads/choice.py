@@ -22,7 +22,18 @@ from jfed.experiment._workloads import (
     words,
 )
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.data import contents, frames, labels, partitions, pretrained, reading
+from jfed.experiment._workloads.data import (
+    alignment,
+    contents,
+    encoding,
+    frames,
+    further,
+    labels,
+    partitions,
+    pretrained,
+    reading,
+)
+from jfed.experiment._workloads.data.encoding import Prior
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.distributed import batches
 from jfed.experiment._workloads.request import Memo, Request
@@ -50,6 +61,7 @@ class Workloads:
 
     Attributes:
       protocol: the one that the call names, if any.
+      prior: what a kept model or earlier runs have decided about its data.
     """
 
     def __init__(
@@ -58,6 +70,7 @@ class Workloads:
         settings: Sequence[Values],
         levels: Sequence[Values] = (),
         *,
+        prior_of: Callable[[str | None], Prior] = lambda setting: Prior(),
         validates: bool = False,
         tests: bool = True,
         is_dry: bool = False,
@@ -68,6 +81,7 @@ class Workloads:
           call: the options that are the same for all cells: `train`, `test`, `metric`, `protocol`, those of the reader.
           settings: the options that all methods have in each setting.
           levels: all values that are given, also to single methods.
+          prior_of: what is decided about the data of a setting, by its label; None stands for the shared data.
           validates: whether validation data choose the round.
           tests: False if nothing is evaluated, so that the data need no test part.
           is_dry: whether nothing is run.
@@ -78,7 +92,7 @@ class Workloads:
         self._memo, self._models = Memo(), [level.get("model") for level in levels]
         self._arguments = set().union(*map(_by_name.taken_by, levels))
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
-        self._is_dry = is_dry
+        self._is_dry, self._prior_of, self.prior = is_dry, prior_of, prior_of(None)
         self._is_split = all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         reserve_devices(settings)
@@ -92,7 +106,7 @@ class Workloads:
     @functools.cached_property
     def data(self) -> Data:
         """What the shared `train` and `test` stand for."""
-        call = self._call
+        call = self._call | {"prior": self.prior}
         if self._is_convex:
             convex.check_call(call)
             call = call | {"for_problem": True}
@@ -107,7 +121,7 @@ class Workloads:
             return data._replace(test=data.train)
         return data
 
-    def of_setting(self, values: Values) -> tuple["Workloads", Values]:
+    def of_setting(self, label: str, values: Values) -> tuple["Workloads", Values]:
         """The workloads of a setting, which are others if it has data to read, and its remaining values."""
         train = values.get("train", self._call["train"])
         of_reader = reading.reader_options(train)
@@ -117,22 +131,24 @@ class Workloads:
         if "partition" not in self._arguments and partitions.given(values.get("partition")) is not None:
             own["partition"] = values["partition"]
         names_test = "test" in values and reading.needs_reading(values["test"])
-        if not (own or names_test or reading.needs_reading(values.get("train"))):
+        prior = self._prior_of(label)
+        if own or names_test or reading.needs_reading(values.get("train")):
+            own |= {name: values[name] for name in ("train", "test") if name in values}
+        elif prior.kept == self.prior.kept:
             return self, values
-        own |= {name: values[name] for name in ("train", "test") if name in values}
         call = dict(self._call)
-        if "train" in values and call["train"] is not None:
+        if "train" in own and call["train"] is not None:
             keeps_test = isinstance(call.get("test"), float) or frames.are_sparse(train)  # as it does with arrays
             call["data_name"] = None
             call["test"] = call.get("test") if keeps_test else None
         others = {name: x for name, x in values.items() if name not in own}
-        return self.once(("setting", own), lambda: self._for_call(call | own)), others
+        return self.once(("setting", own, repr(prior)), lambda: self._for_call(call | own, prior)), others
 
-    def _for_call(self, call: Values) -> "Workloads":
+    def _for_call(self, call: Values, prior: Prior) -> "Workloads":
         """These workloads with other data, which are yet to be read."""
         other = copy.copy(self)
         vars(other).pop("data", None)
-        other._call, other._memo = call, Memo()
+        other._call, other._memo, other.prior = call, Memo(), prior
         return other
 
     def shared(self, values: Values) -> Values:
@@ -149,6 +165,8 @@ class Workloads:
         rules: Values = {"rules": self.data.rules} if self.data.rules else {}
         if self.data.words:
             rules |= {"words": {"characters": self._call.get("characters")}, "vocabulary": list(self.data.words)}
+        if self.data.kind == "arrays" and self.data.declared_classes:
+            rules["classes"] = list(self.data.declared_classes)
         return rules | ({} if self.data.kind == "arrays" else {"data": contents.contents(self.data)})
 
     def variants(self, options: Values) -> dict[str, Values]:
@@ -164,7 +182,8 @@ class Workloads:
         """Reads any validation set, and pools the examples of a file's clients if the values ask for other clients."""
         if "partition" in self._call and "partition" not in values:
             partitions.check_number(self.data, values.get("num_clients"))
-        if reading.is_unread(values.get("validation")):
+        is_table = self.data.rules is not None and alignment.is_table(values.get("validation"))
+        if reading.is_unread(values.get("validation")) and not is_table:
             part = values["validation"]
             read = self.once(("validation", part), lambda: reading.examples(part, self.data.classes))
             values = values | {"validation": read}
@@ -246,8 +265,21 @@ class Workloads:
         _validate.flags("compare", merge_lora=merges)
         return merges
 
+    def _encoded(self, request: Request) -> tuple[Request, encoding.Encoding]:
+        """The request with one meaning of the inputs and labels in all its examples, and that meaning."""
+        meaning = encoding.of(self.data, self._call.get("characters"))
+        if self._is_convex or self.data.text is not None:
+            return request, meaning
+        if labels.leaf(request.options["train"]) is not labels.leaf(self.data.train):  # of a setting or a method
+            meaning = encoding.Encoding()
+            request = request._replace(data=self.data._replace(declared_classes=self.prior.kept.classes))
+        request, rules = further.aligned(request, self.prior.kept.rules)
+        request = labels.numbered(request)
+        classes = list(request.data.classes or meaning.classes)
+        return request, meaning._replace(classes=classes, rules=rules and rules._replace(classes=classes))
+
     def _new(self, request: Request) -> Workload:
-        request = request if self._is_convex or request.data.text else labels.numbered(request)
+        request, meaning = self._encoded(request)
         request, at_server = server_data.held_out(request)
         if isinstance(request.options["train"], Workload):
             workload = _ready_made(request)
@@ -269,6 +301,8 @@ class Workloads:
         if at_server is not None:
             fields: Values = {"exposes": server_data.EXPOSES, "reads": workload.reads | {"server_data"}}
             workload = dataclasses.replace(workload, at_server=at_server, **fields)
+        if not isinstance(request.options["train"], Workload):
+            workload = dataclasses.replace(workload, encoding=meaning)
         workload = wrapping.in_scenario(workload, request)
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)

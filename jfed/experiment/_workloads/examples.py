@@ -86,8 +86,6 @@ def workload(request: Request) -> Examples:
     test_shots = protocol.test_shots if protocol is not None and isinstance(options["test"], Mapping) else None
     clients = dataclasses.replace(clients_of(options), gap=source.gap, test_shots=test_shots)
     train = first_examples(options["train"])
-    for option, examples in (labels.tested(options) | {"public_data": source.public}).items():
-        frames.check_order(frames.columns(train) or source.feature_names, option, examples)
     blueprint, task = objective.planned(request, train)
     parts = _with_model(request, blueprint, task)
     objective.check_logits(request, parts["model"], train, task)

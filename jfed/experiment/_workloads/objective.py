@@ -42,7 +42,7 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     plan = blueprints.blueprint(model, train, options["test"], of_images=source.kind == "images", regression=regression)
     if plan.outputs and not regression:
         needed = [label for name, label in _new_classes(request, train).items() if _decides(name, request.values)]
-        plan = _with_outputs(plan, max(1 + max(needed, default=0), source.outputs))
+        plan = _with_outputs(plan, max(1 + max(needed, default=0), len(source.declared_classes)))
     plan = _with_parties(_with_arithmetic(plan, options, builds_own_model), request)
     if source.public is not None and plan.targets not in (None, blueprints.UNSCALED):
         plan = plan._replace(targets=blueprints.target_moments(np.asarray(examples_of(source.public)["y"])))

@@ -63,7 +63,7 @@ def planned(options: Values, source: Data, shape: tuple[int, ...]) -> Parties | 
     if party is not None:
         return Parties({str(party): features[_known("party", party, features)]})
     _validate.at_least_one("compare", "embedding", embedding, f"{EMBEDDING} is usual")
-    holder = options.get("holder", list(features)[-1])
+    holder = options.get("holder", _usual_holder(features, source))
     is_apart = holder is None or (str(holder).lower() == "none" and holder not in features)
     if len(features) == 1 and not is_apart:
         raise ValueError(
@@ -71,6 +71,13 @@ def planned(options: Values, source: Data, shape: tuple[int, ...]) -> Parties | 
             "give holder=none for a label holder without columns."
         )
     return Parties(features, embedding, None if is_apart else _known("holder", holder, features))
+
+
+def _usual_holder(features: Mapping[str, list[int]], source: Data) -> str | None:
+    """The party whose file has the labels, unless it has nothing else; without such files, the last."""
+    if source.holder in features:
+        return source.holder
+    return None if source.holder is not None and features.keys() == source.parties.keys() else list(features)[-1]
 
 
 def model_of(parties: Parties, outputs: int, network_of: Callable[[int, int], Any]) -> models.Model:
@@ -107,6 +114,7 @@ def _features(given: Any, source: Data, shape: tuple[int, ...]) -> dict[str, lis
     if source.data_set == "adult":
         of_parties = data.adult()[2]
         names, given = [*of_parties["person"], *of_parties["work"]], given or of_parties
+    given = given or source.parties
     if not given:
         raise ValueError("compare(parties): say whose columns are whose, as in --parties bank=age,income shop.")
     columns = _columns(given)

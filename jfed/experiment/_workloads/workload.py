@@ -23,6 +23,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.clients import Clients, length
+from jfed.experiment._workloads.data.encoding import Encoding
 from jfed.experiment._workloads.evaluation import Evaluation, Tested, of_metrics, with_mean_over_clients
 from jfed.experiment._workloads.host_metrics import Scored
 
@@ -144,6 +145,7 @@ class Workload:
       metric: the column that decides, unless the user names another.
       scored: further columns, which the host computes.
       blueprint: rebuilds the model without the data, with all that is done to its inputs.
+      encoding: what the inputs and outputs of its model mean, which is kept with that model.
       options: those that it was made from, as its kind has completed them; they replace the user's in a cell.
       reads: the names of further options that have had an effect on it.
       refuses: options of a method that have no meaning for it, each with the reason and the fix.
@@ -180,6 +182,7 @@ class Workload:
     metric: str = "accuracy"
     scored: Scored = Scored()  # noqa: RUF009
     blueprint: Blueprint = Blueprint()  # noqa: RUF009
+    encoding: Encoding = Encoding()  # noqa: RUF009
     options: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     reads: frozenset[str] = frozenset()
     refuses: Mapping[str, str] = dataclasses.field(default_factory=dict)

@@ -74,7 +74,7 @@ def cells(design: Design, workloads: Workloads, *, samples_peers: bool = False) 
 
 def with_data(design: Design, workloads: Workloads, setting: str) -> tuple[Workloads, Design]:
     """The workloads of a setting, and the design with the examples of that setting among its shared values."""
-    of_setting, values = workloads.of_setting(design.settings[setting])
+    of_setting, values = workloads.of_setting(setting, design.settings[setting])
     shared = of_setting.shared(design.shared)
     return of_setting, design._replace(shared=shared, settings=design.settings | {setting: values})
 
@@ -134,7 +134,8 @@ def _unprotected(label: str, setting: str, routed: Routed, workloads: Workloads)
     workload = workloads.of(options, usual, named_metrics, following, pooled=is_pooled, tunes=tunes)
     source = _routing.option_of(routed, "start_from")
     if source is not None:
-        workload = workloads.once(("start", workload, source), functools.partial(_start.started_from, workload, source))
+        start = functools.partial(_start.started_from, workload, source, resumes=workloads.prior.begun is not None)
+        workload = workloads.once(("start", workload, source), start)
         options = options | {"start_from": source}
 
     resolved = {name: one for name, one in resolved.items() if name not in options}

@@ -1,6 +1,7 @@
 """The steps from the arguments of `compare` to its cells."""
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from jfed.experiment._by_name import Values
@@ -8,7 +9,7 @@ from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.plan import _accumulation, _cells, _design, _handed_on, _local_only, _routing
+from jfed.experiment.plan import _accumulation, _cells, _design, _handed_on, _local_only, _priors, _routing
 from jfed.experiment.plan._design import Design
 
 
@@ -32,9 +33,10 @@ def designed(
     return design, options | {"train": train, "test": shared.get("test")}
 
 
-def workloads_of(design: Design, options: Values, **flags: bool) -> Workloads:
-    """The workloads for the results of `designed`; the flags are those of `Workloads`."""
-    return Workloads(options, list(_routing.shared_options(design).values()), design.levels, **flags)
+def workloads_of(design: Design, options: Values, resumed: Path | None = None, **flags: bool) -> Workloads:
+    """The workloads for the results of `designed`, and the folder of runs to resume; the flags are `Workloads`'s."""
+    settings, prior_of = list(_routing.shared_options(design).values()), _priors.of_settings(design, resumed)
+    return Workloads(options, settings, design.levels, prior_of=prior_of, **flags)
 
 
 def planned(design: Design, options: Values, workloads: Workloads) -> tuple[Design, list[Cell]]:

@@ -14,27 +14,38 @@ from jfed import _unread, messages, tree
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment import _described, kept
+from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.workload import Origin, Workload
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder
+from jfed.experiment.plan import _weights
 from jfed.report._cells import seed_folder
 
 _DECIDE_TESTS = ("test", "partition", "num_clients")
 
 
-def started_from(workload: Workload, source: Any) -> Workload:
+def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> Workload:
     """The workload whose runs begin with another model.
 
     Args:
       workload: with the same architecture.
       source: parameters; the folder of a method, whose seeds each give the start of that seed; the folder of a
-        comparison with one method; or that of one seed, or its `models.npz`, from which all seeds start.
+        comparison with one method; or that of one seed, or its `models.npz`, from which all seeds start. Or
+        PyTorch's weights, as `_weights` takes them.
+      resumes: whether the data keep the encoding of earlier runs, which may not be the model's.
 
     Returns:
       The workload. Its model scales inputs and labels as the kept one did.
     """
-    if not isinstance(source, str | os.PathLike):
-        arrays = {path: _unread.held(np.asarray(x)) for path, x in tree.by_path(source).items()}
+    _check_encoding(encoding_of(source), workload.encoding, resumes=resumes)
+    if not _is_kept(source):
+        paths = tree.by_path(jax.eval_shape(workload.model.init, jax.random.key(0)))
+        given = _weights.by_path(source.params if isinstance(source, kept._Start) else source, workload.model, paths)
+        arrays = {path: _unread.held(np.asarray(x)) for path, x in given.items()}
+        if workload.blueprint.inputs is not None and isinstance(source, kept._Start) and source.standardises:
+            workload = workload.with_blueprint({"inputs": None})
+        elif workload.blueprint.inputs is not None:
+            messages.note("The inputs are standardised. If the given weights expect others, give standardise=False.")
         return _with_start(workload, Origin("given parameters", _params_of(workload, lambda seed: arrays)))
     path = _files.stored(source)
     folder = _folder_of(path)
@@ -62,6 +73,31 @@ def started_from(workload: Workload, source: Any) -> Workload:
     if stored is not None:
         origin = origin._replace(config=stored.config, same_test=stored.same_test)
     return _with_start(workload, origin)
+
+
+def encoding_of(source: Any) -> encoding.Encoding:
+    """The encoding of a model to start from; plain parameters have none."""
+    if not _is_kept(source):
+        return source.encoding if isinstance(source, kept._Start) else encoding.Encoding()
+    return encoding.read(seed_folder(_folder_of(_files.stored(source)), 0))
+
+
+def _is_kept(source: Any) -> bool:
+    return isinstance(source, str | os.PathLike) and not _weights.is_file(source)
+
+
+def _check_encoding(of_model: encoding.Encoding, of_data: encoding.Encoding, *, resumes: bool) -> None:
+    """Data have another encoding if the user has read them, or if they serve another model or earlier runs too."""
+    if found := encoding.difference(of_model, of_data):
+        if not resumes:
+            raise ValueError(
+                f"compare(start_from): {found}. Give the file of the data, and each kept model a setting of its own."
+            )
+        what = f"compare(start_from): these runs keep the encoding that they began with, in which {found}"
+        messages.warn(messages.DoubtfulData, what, "Train them anew, in another folder or by retrain_changed=True")
+    if "" not in (of_model.tokenizer, of_data.tokenizer) and of_model.tokenizer != of_data.tokenizer:
+        what = f"compare(start_from): that model has read the tokens of {of_model.tokenizer}, not {of_data.tokenizer}"
+        messages.warn(messages.DoubtfulData, what, f"Give tokenizer={of_model.tokenizer}")
 
 
 def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:

@@ -10,6 +10,7 @@ from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment import kept
+from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made
 from jfed.experiment.training import _stopping
@@ -98,3 +99,4 @@ class Keeper:
         parts = self._parts._replace(global_model=lambda *_: gathered())
         kept.write(self._run.folder, parts, self._cell.declared, state, self._population)
         kept.write_blueprint(self._run.folder, self._cell.blueprint)
+        encoding.write(self._run.folder, self._cell.workload.encoding)

@@ -21,13 +21,37 @@ def numbers(x: Any) -> Any:
     """The array of inputs that are a frame; any other value stays as it is."""
     if not is_frame(x):
         return x
-    array = np.asarray(x)
-    if array.dtype.kind not in "biuf" or np.isnan(array).any():
+    if not are_numbers(x):
         raise ValueError(
             "compare: 'x' has words, categories, missing values, or truth values beside numbers. Give one DataFrame as "
             "the data, with label=COLUMN; it is then encoded as a file is."
         )
-    return array
+    return np.asarray(x)
+
+
+def are_numbers(frame: Any) -> bool:
+    """Whether a frame is an array of numbers without gaps."""
+    array = np.asarray(frame)
+    return array.dtype.kind in "biuf" and not np.isnan(array).any()
+
+
+def label_of(examples: Any) -> str:
+    """A name for the labels of examples whose inputs are a frame, which no column has."""
+    name = getattr(examples.get("y"), "name", None)
+    name = name if isinstance(name, str) and name else "y"
+    while name in columns(examples):
+        name += "_"
+    return name
+
+
+def as_table(examples: Any) -> Any:
+    """One frame of examples "x" and "y" whose inputs have words or gaps, and so need a reader; else None."""
+    if not columns(examples) or examples.keys() != {"x", "y"} or np.ndim(examples["y"]) != 1:
+        return None
+    if are_numbers(examples["x"]):
+        return None
+    y = getattr(examples["y"], "array", examples["y"])  # by position, whatever its index
+    return examples["x"].set_axis(columns(examples), axis=1).assign(**{label_of(examples): y})
 
 
 def are_sparse(examples: Any) -> bool:
@@ -52,12 +76,3 @@ def check_apart(option: str, examples: Any) -> None:
     """Refuses further examples that are one frame with inputs and labels, which no reader has encoded."""
     if is_frame(examples):
         raise ValueError(f"compare({option}): it is a whole DataFrame. Give a share such as 0.2, or 'x' and 'y' apart.")
-
-
-def check_order(of_train: Sequence[str], option: str, examples: Any) -> None:
-    """Refuses further examples whose frame has the columns of the training examples in another order."""
-    own, other = list(of_train), columns(examples)
-    if own != other and sorted(own) == sorted(other):
-        raise ValueError(
-            f"compare({option}): its frame has the columns in another order. Order them as in the training data."
-        )

@@ -7,7 +7,7 @@ their values. Either all parts have a transform, or none has.
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -22,6 +22,9 @@ from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import pytorch, tables
 from jfed.experiment._workloads.data.record import Data
 
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.table import Rules
+
 _OF_ALL = ("label", "client", "train_part")
 _OF_IMAGES = (*_OF_ALL, "image", "side", "channels", "bits")
 _OF_TABLES = (*_OF_ALL, "leave_out", "words", "missing", "task")
@@ -31,7 +34,6 @@ OPTIONS = tuple(dict.fromkeys(_OF_IMAGES + _OF_TABLES))
 
 _LABELS = ("label", "labels", "y")
 _TESTS = ("test", "validation", "valid", "val")
-_CLIENT = "jfed client"  # the column that numbers the data sets of a list
 
 
 def is_source(source: Any) -> bool:
@@ -41,7 +43,9 @@ def is_source(source: Any) -> bool:
     return _hugging_face.is_source(source)
 
 
-def read(source: Any, test: Any, options: Values, partitioner: Any = None) -> tuple[Any, Any]:
+def read(
+    source: Any, test: Any, options: Values, partitioner: Any = None, kept: "Rules | None" = None
+) -> tuple[Any, Any]:
     """Reads the training and the test part.
 
     Args:
@@ -49,6 +53,7 @@ def read(source: Any, test: Any, options: Values, partitioner: Any = None) -> tu
       test: the same, the name of a part, or anything else that `compare` takes, which stays as it is.
       options: those among `OPTIONS` that are given.
       partitioner: one of flwr-datasets, which makes the clients.
+      kept: the rules of a model to start from, whose features a table gets.
 
     Returns:
       A `data.Images`, a `data.Table` or a `Data` of arrays; and the test examples, unless the first result has them.
@@ -80,10 +85,11 @@ def read(source: Any, test: Any, options: Values, partitioner: Any = None) -> tu
             "compare(test): only some of the data sets have a transform, so their values would differ in scale. Give "
             "one to each, also to the test set."
         )
-    if _hugging_face.has_transform(first) or not (_hugging_face.columns_of(first, "Image") or _is_table(first)):
+    is_table = _hugging_face.is_table(first)
+    if _hugging_face.has_transform(first) or not (_hugging_face.columns_of(first, "Image") or is_table):
         return _as_arrays(chosen, _only(options, _OF_ARRAYS, "arrays")), test
-    if _is_table(first):
-        table, second = _as_tables(chosen, _only(options, _OF_TABLES, "a table"))
+    if is_table:
+        table, second = _as_tables(chosen, _only(options, _OF_TABLES, "a table"), kept)
         return table, test if second is None else second
     own = _only(options, _OF_IMAGES, "images")
     return data.read_images(chosen, **own), test
@@ -93,7 +99,7 @@ def examples(source: Any, classes: Sequence[str]) -> Tree:
     """Reads a further data set of images or arrays; its labels get the numbers of the training set's named classes."""
     whole, _ = read(source, None, {})
     if isinstance(whole, data.Table):
-        raise ValueError("compare: a table needs the rules of the training set. Give data.read_table(..., like=...).")
+        raise ValueError("compare: a further data set is a table, and the training set is none. Give both alike.")
     own = list(whole.classes)
     if not classes or own == [*map(str, range(len(own)))] or own == list(classes[: len(own)]):
         return whole.train
@@ -139,12 +145,6 @@ def _only(options: Values, known: Sequence[str], kind: str) -> Values:
     return tables.with_columns({name: x for name, x in options.items() if name not in ("train_part", "task")})
 
 
-def _is_table(dataset: Any) -> bool:
-    """Whether each cell is one number or text."""
-    single = {*_hugging_face.columns_of(dataset, "Value"), *_hugging_face.columns_of(dataset, "ClassLabel")}
-    return single == {*dataset.column_names}
-
-
 def _label(dataset: Any, columns: Sequence[str], options: Values) -> str:
     """The column that is given, or else the only one with a usual name, or with named classes."""
     named = [name for name in _LABELS if name in columns]
@@ -156,25 +156,12 @@ def _label(dataset: Any, columns: Sequence[str], options: Values) -> str:
     return str(label)
 
 
-def _as_tables(parts: Splits, options: Values) -> tuple["data.Table", "data.Table | None"]:
+def _as_tables(parts: Splits, options: Values, kept: "Rules | None") -> tuple["data.Table", "data.Table | None"]:
     first = _hugging_face.datasets_in(parts)[0]
     own = options | {"label": _label(first, first.column_names, options)}
-    own |= {"client": _CLIENT} if isinstance(parts["train"], list) else {}
-    table = data.read_table(_frame(parts["train"]), **own)
-    return table, data.read_table(_frame(parts["test"]), like=table) if "test" in parts else None
-
-
-def _frame(part: Any) -> Any:
-    """A `pandas.DataFrame` with the names of classes, and for a list with a column of clients."""
-    import pandas  # which `datasets` requires
-
-    if isinstance(part, list):
-        frames = [_frame(one).assign(**{_CLIENT: client}) for client, one in enumerate(part)]
-        return pandas.concat(frames, ignore_index=True)
-    frame = part.to_pandas()
-    for name in _hugging_face.columns_of(part, "ClassLabel"):
-        frame[name] = frame[name].map(dict(enumerate(part.features[name].names)))
-    return frame
+    own |= {"client": _hugging_face.CLIENT} if isinstance(parts["train"], list) else {}
+    train, test = (_hugging_face.frame_of(parts[name]) if name in parts else None for name in ("train", "test"))
+    return tables.read(train, test, own, kept=kept)[:2]
 
 
 def _as_arrays(parts: Splits, options: Values) -> Data:

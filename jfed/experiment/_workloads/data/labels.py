@@ -28,6 +28,7 @@ from jfed.data._tables import _cells
 from jfed.experiment import _by_name, _spelling
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import alignment
 
 if TYPE_CHECKING:
     from jfed.data.table import Table
@@ -161,6 +162,7 @@ def _of_arrays(request: "Request", train: Tree, parts: Mapping[str, Tree]) -> tu
     names = _names_in(y)
     classes = _classes.in_order(_classes.without_none(names)) if y.dtype.kind in "OSU" else _classes.signed(names)
     if classes:
+        classes = alignment.placed(classes, request.data.declared_classes)
         _note_numbers(classes)
         return _all_like(every, classes, has_labels=True)
     # A user's model may have a single logit, whose loss takes 0 and 1 of any type.

@@ -11,18 +11,29 @@ import numpy as np
 from jfed import data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population
-from jfed.data import _hugging_face
+from jfed.data import _classes, _hugging_face
 from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
-from jfed.experiment._workloads.data import frames, held_out, hugging_face, libsvm, partitions, public, pytorch, tables
+from jfed.experiment._workloads.data import (
+    alignment,
+    frames,
+    held_out,
+    hugging_face,
+    images,
+    libsvm,
+    partitions,
+    public,
+    pytorch,
+    tables,
+)
+from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.options import OPTIONS, of_reader
 from jfed.graphs.readers import is_graph
 
 if TYPE_CHECKING:  # the readers load on first use
-    from jfed.data.images import Images
     from jfed.data.words import Words
 
 _TABLE_ENDINGS = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".parquet", ".jsonl")
@@ -84,7 +95,8 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     Args:
       train: as in `compare`.
       test: as in `compare`.
-      options: has the values that `reader_options` names. With "for_problem" there is no test part.
+      options: has the values that `reader_options` names. With "for_problem" there is no test part, and under
+        "prior" is what a kept model or earlier runs have decided.
       name: for the caption; by default the name of the data set or the file.
 
     Returns:
@@ -92,6 +104,12 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
     """
     if odd := {name for name in reader_options(train) if options.get(name) is not None} - {*_own_options(train)}:
         raise ValueError(f"compare({min(odd)}=...): it is for a language model. Give a tokenizer too, or leave it out.")
+    prior = options.get("prior", Prior())
+    return alignment.with_prior(_with_public(train, test, options, name), prior)
+
+
+def _with_public(train: Any, test: Any, options: Values, name: str | None) -> Data:
+    """`_read`, with the examples of `public_data`, from which the encoding then comes."""
     test = _own_part("test", test, options)
     source = _own_part("public_data", options.get("public_data"), options)
     if source is None:
@@ -115,7 +133,7 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
             raise ValueError(
                 "compare(public_data=...): the table has been read already. Read it with like=, and give its arrays."
             )
-        whole = public.with_rules_of_test(whole)
+        whole = whole if options.get("prior", Prior()).kept.rules else public.with_rules_of_test(whole)
     if is_test or whole.public is not None:
         return whole._replace(public=whole.test if is_test else whole.public)
     if is_file:
@@ -134,7 +152,7 @@ def examples(source: Any, classes: Sequence[str]) -> Any:
 def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     """`read`; under "like", the options may have the file from which rules or vocabulary come."""
     like, of_public, has_public = options.get("like"), None, options.get("public_data") is not None
-    like = like if isinstance(like, str | os.PathLike) else None
+    like = like if isinstance(like, str | os.PathLike) and not tables.are_several(like) else None
     own_test, data_set, is_whole = None, "", options.get("for_problem", False) and test is None
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time, usual_task, has_name_of_kit = options.get("time"), None, False
@@ -144,6 +162,8 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
                 f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
             )
         in_time.setdefault("split", "time")
+    prior = options.get("prior", Prior())
+    kept, are_series = prior.kept, "window" in in_time
     is_own, partition = _is_own(train), partitions.given(options.get("partition"))
     if is_own:
         name = name or _spelling.after_files(train)
@@ -156,12 +176,24 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
         own = {name: options[name] for name in hugging_face.OPTIONS if options.get(name) is not None}
         is_of_flower = _hugging_face.is_partitioner(partition)
-        train, test = hugging_face.read(train, test, own, partition if is_of_flower else None)
+        train, test = hugging_face.read(train, test, own, partition if is_of_flower else None, kept.rules)
         partition = None if is_of_flower else partition
     train, test = pytorch.parts(frames.dense(train), frames.dense(test))
+    if (joined := frames.as_table(train)) is not None:
+        train, options = joined, options | {"label": frames.label_of(train)}
+    if isinstance(train, data.Table):
+        train = alignment.unless_alike(alignment.OF_START, train, kept.rules)
+    if options.get("id") is not None:
+        if time is not None or like is not None or is_whole:
+            raise ValueError(
+                "compare(id=...): the parties' files take no time, problem or public file. Join them first."
+            )
+        name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
+        own = {name: options[name] for name in options.keys() & {*of_reader("table")} - {"download"}}
+        train, test = tables.of_parties(train, test, own, kept.rules, pools_test=prior.pools_test), None
     if frames.is_frame(train) or (isinstance(train, Mapping) and tables.are_several(train)):
         own = {name: options[name] for name in options.keys() & {*reader_options(train)} - {"download"}}
-        train, test, of_public = tables.read(train, test, own, time, like, are_series="window" in in_time)
+        train, test, of_public = tables.read(train, test, own, time, like, kept=kept.rules, are_series=are_series)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
         download = options.pop("download", False)
@@ -169,13 +201,15 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
             path = _files.located(train)
             name = name or path.absolute().name
             if options.get("text") is not None:
-                train, test = _words(path, test, options, like or ("test" if has_public else "train")), None
+                train, test = _words(path, test, options, like or ("test" if has_public else "train"), kept), None
             elif libsvm.is_file(path, options):
                 train = libsvm.read(path, options | {"time": time})
             elif _is_table(path) and all(options.get(name) is None for name in _OF_IMAGES_ONLY):
-                train, test, of_public = tables.read(path, test, options, time, like, are_series="window" in in_time)
+                train, test, of_public = tables.read(
+                    path, test, options, time, like, kept=kept.rules, are_series=are_series
+                )
             else:
-                train, test = _images(path, test, options)
+                train, test = images.read(path, test, options)
         else:
             name = name or _spelling.after_files(os.fspath(train))
             has_name_of_kit = name == os.fspath(train)
@@ -184,7 +218,10 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
                 libsvm.spelled(os.fspath(train)),
                 download=download,
                 words_of=like or ("test" if has_public else "train"),
+                words=kept.words,
             )
+            if isinstance(train, data.Table):
+                train = alignment.recoded(alignment.OF_START, train, kept.rules)
             test = own_test if test is None else test
     if isinstance(train, graphs.Graph) and (in_time or is_whole):
         raise ValueError(f"compare({min(in_time, default='problem')}=...): it does not apply to a graph. Leave it out.")
@@ -199,19 +236,20 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         whole = Data(train.train, train.test, name or "", "texts", data_set=data_set, clients=train.clients)
         whole = whole._replace(words=train.vocabulary, vocabulary_of=train.vocabulary_of)
     elif isinstance(train, data.Images):
-        whole = _of_images(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
+        whole = images.as_data(train, test)._replace(name=name or "", own_test=train.test, data_set=data_set)
         whole = whole._replace(parts=train.parts, validation=train.validation if "validation" in options else None)
     elif isinstance(train, data.Table):
-        are_amounts = "window" in in_time or (is_whole and not train.classes)  # a problem takes labels as they are
+        are_amounts = are_series or (is_whole and not train.classes)  # a problem takes labels as they are
         task = options.get("task", "regression" if are_amounts else usual_task)
-        whole = tables.as_data(train, test, task, by_client="window" in in_time)._replace(
+        whole = tables.as_data(train, test, task, by_client=are_series, pools_test=prior.pools_test)._replace(
             name=name or "", public=of_public
         )
     elif isinstance(train, Data):
         whole = train._replace(name=name or "", test=train.test if test is None else test)
     else:
         whole = Data(train, test, name or "", own_test=pytorch.examples(own_test), data_set=data_set, are_read=is_own)
-        whole = whole._replace(feature_names=frames.columns(train))
+        declared = _classes.declared(train.get("y")) if isinstance(train, Mapping) else []
+        whole = whole._replace(feature_names=frames.columns(train), declared_classes=declared)
     has_reader = whole.kind != "arrays" or isinstance(train, Data)
     whole = whole._replace(has_name_of_kit=has_name_of_kit)
     whole = whole._replace(test=examples(whole.test, whole.classes)) if _hugging_face.is_source(whole.test) else whole
@@ -315,12 +353,14 @@ def _is_table(path: Path) -> bool:
     return not (is_parquet and _parquet.holds_images(path))
 
 
-def _data_set(text: str, *, download: bool, words_of: Any) -> tuple[Any, Any]:
+def _data_set(text: str, *, download: bool, words_of: Any, words: Sequence[str]) -> tuple[Any, Any]:
     """The examples or clients to train on and those to test on; or a `data.Images` or `data.Table`, and None."""
     supplied: Values = {"key": jax.random.key(0), "download": download, "vocabulary_of": words_of}
     function, unnamed, named = registry.found("data", text)
     if function is data.femnist and not unnamed and "writers" not in named:
         supplied["key"] = None  # it draws a number of writers, and all of them need no key
+    if function is data.shakespeare_words and words:
+        supplied["vocabulary"] = words
     loaded = registry.made("data", text, supplied)
     if isinstance(loaded, data.Images | data.Table | data.Words):
         return loaded, None
@@ -335,28 +375,11 @@ def _data_set(text: str, *, download: bool, words_of: Any) -> tuple[Any, Any]:
     return loaded[0], loaded[1]
 
 
-def _images(path: Path, test: Any, options: Values) -> tuple["Images | Data", Any]:
-    """Reads images, or PFLlib's other sets; a `test` that is no share and no examples names their test part."""
-    from jfed.data import pfllib
-
-    own: Values = {name: str(x) if OPTIONS[name].kind == "text" else x for name, x in options.items() if x is not None}
-    own |= {"train": own.pop("train_part")} if "train_part" in own else {}
-    if isinstance(test, str | int):
-        return data.read_images(path, test=str(test), **own), None
-    try:
-        return data.read_images(path, **own), test
-    except pfllib.NoPixelsError:
-        if own:
-            raise
-    train, own_test = data.read_pfllib(path)
-    return Data(train, own_test, own_test=own_test, are_read=True), test
-
-
 def _graph(source: Any, options: Values) -> graphs.Graph:
     return graphs.read(source, **tables.with_columns(options | {"download": None}))
 
 
-def _words(path: Path, test: Any, options: Values, vocabulary_of: Any) -> "Words":
+def _words(path: Path, test: Any, options: Values, vocabulary_of: Any, kept: Encoding) -> "Words":
     own = tables.with_columns(options) | {"text": str(options["text"])}
     if "characters" in own:
         own["characters"] = _by_name.meant("characters", own["characters"], False)
@@ -364,17 +387,9 @@ def _words(path: Path, test: Any, options: Values, vocabulary_of: Any) -> "Words
     if odd := own.keys() - {*of_texts, *of_reader("second table"), "validation"}:
         raise ValueError(f"compare({min(odd)}=...): it is not for texts, whose next word is predicted. Leave it out.")
     own.pop("validation", None)
+    if kept.words:
+        cuts = kept.cuts_phrases
+        own |= {"vocabulary": kept.words} | ({} if cuts is None else {"characters": _by_name.meant("", cuts, False)})
     if not (test is None or isinstance(test, str | os.PathLike | float)):
         raise ValueError("compare(test=...): for texts it is a second file, or the share of each author's. Give one.")
     return data.read_words(path, test=test, vocabulary_of=vocabulary_of, **own)
-
-
-def _of_images(images: "Images", test: Any) -> Data:
-    if isinstance(test, data.Images):
-        raise ValueError(
-            "compare(test): images that are read apart may number their classes differently; read the folder that "
-            "holds both train/ and test/, and give test=None."
-        )
-    test = images.test if test is None else test
-    whole = Data(images.train, test, kind="images", classes=images.classes, clients=images.clients)
-    return whole._replace(ignores_zero=images._ignores_zero)

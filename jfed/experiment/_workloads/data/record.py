@@ -1,6 +1,6 @@
 """The record of a comparison's data, which every reader returns."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from jfed.core import Population
@@ -41,7 +41,9 @@ class Data(NamedTuple):
     text: Text | None = None  # of a corpus
     are_read: bool = False  # whether arrays came from a reader, a user's file or a given partition
     feature_names: Sequence[str] = ()  # of a table, as in `data.Table`
-    outputs: int = 0  # the classes that a table or a kept model declares; each has a logit, also without an example
+    parties: Mapping[str, Sequence[str]] = {}  # the columns of each, if they have a file each
+    holder: str | None = None  # that of them with the labels
+    declared_classes: Sequence[str] = ()  # by a table, a library or a kept model; each has a logit, even without rows
 
     @property
     def are_as_given(self) -> bool:

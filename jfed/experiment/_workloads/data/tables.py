@@ -15,12 +15,12 @@ from jfed.core import Tree
 from jfed.data import _classes
 from jfed.data._tables import _site_files
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads.data import frames, labels
+from jfed.experiment._workloads.data import alignment, frames, labels
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.options import OPTIONS, of_reader
 
 if TYPE_CHECKING:  # the readers load on first use
-    from jfed.data.table import Table
+    from jfed.data.table import Rules, Table
 
 
 def are_several(source: Any) -> bool:
@@ -30,15 +30,24 @@ def are_several(source: Any) -> bool:
     if not isinstance(source, str | os.PathLike) or _files.is_url(os.fspath(source)):
         return _site_files.are_named(source)
     files = _site_files.tables_in(_files.located(source))
-    return bool(files) and not any(file.suffix.lower() == ".parquet" and _parquet.holds_images(file) for file in files)
+    of_parquet = [file for file in files if file.suffix.lower() == ".parquet"]
+    return bool(files) and not (of_parquet and _parquet.holds_images(of_parquet[0]))
 
 
 def read(
-    source: Any, test: Any, options: Values, time: Any, like: Any, *, are_series: bool
+    source: Any,
+    test: Any,
+    options: Values,
+    time: Any = None,
+    like: Any = None,
+    *,
+    kept: "Rules | None",
+    are_series: bool = False,
 ) -> tuple["Table", Any, Any]:
     """Reads a file, a frame or a file for each site, in the order of a column `time`; and a `test` that is such.
 
-    The rules come from the file `like` if there is one, whose examples are the third result.
+    The rules come from the file `like` if there is one, whose examples are the third result. The features are those of
+    `kept`, the rules of a model to start from.
     """
     from jfed.data._tables import _sites
 
@@ -83,16 +92,50 @@ def read(
         own["leave_out"] = [*own.get("leave_out", ()), str(time)]
     first = None
     if like is not None:  # which need not name clients
-        first = _public_table(like, own, needs_features=not are_series)
+        first = alignment.recoded(alignment.OF_START, _public_table(like, own, needs_features=not are_series), kept)
         table = by_rules(source, first, own.get("client"))
     elif isinstance(source, dict):
         summaries = {site: _sites.summary(file, needs_features=not are_series, **own) for site, file in source.items()}
         table = by_rules(source, _sites.rules_of(summaries))
     else:
         table = in_order(source, data.read_table(source, needs_features=not are_series, **own))
+    table = alignment.recoded(alignment.OF_START, table, kept)
     if _is_file(test) or frames.is_frame(test):
-        test = by_rules(test, table)
+        test = by_rules(test, _with_kept_classes(table, kept))
     return table, test, None if first is None else first.examples
+
+
+def of_parties(source: Any, test: Any, options: Values, kept: "Rules | None", *, pools_test: bool) -> Data:
+    """Reads a file for each party, which the column `id` joins; and a `test` that is such, or one joined table."""
+    from jfed.data._tables import _parties
+
+    own = with_columns({name: x for name, x in options.items() if name != "task"})
+    id, (source, test) = own.pop("id"), _splits(source, test)
+    if not isinstance(source, dict) or "label" not in own:
+        raise ValueError(f"compare(id={id!r}): it joins a file for each party. Give their folder or dict, and a label.")
+    of_files = {name: own.pop(name) for name in own.keys() & {*of_reader("second table"), "leave_out"}}
+    of_files |= {name: own[name] for name in own.keys() & {"label", "missing"}} | {"id": id}
+    named = [*own.get("words", ()), *filter(None, [own.get("client")])]
+    train = _parties.joined(source, words=named, **of_files)
+    if train.holder is None:
+        raise ValueError(f"compare(label={own['label']!r}): no party has this column. Check its name.")
+    words = [*train.words, *{own["label"]} & {*named}]
+    if isinstance(test, dict) and _site_files.are_named(test):
+        only = [name for name in train.frame if name != id]
+        test = _parties.joined(test, words=words, only=only, **of_files | {"leave_out": ()}).frame
+    table, test, _ = read(train.frame.drop(columns=id), test, own | {"words": words}, kept=kept)
+    read_columns = table.rules.columns if table.rules else ()
+    columns = {party: [name for name in names if name in read_columns] for party, names in train.columns.items()}
+    whole = as_data(table, test, options.get("task"), pools_test=pools_test)
+    return whole._replace(parties={party: names for party, names in columns.items() if names}, holder=train.holder)
+
+
+def _with_kept_classes(table: "Table", kept: "Rules | None") -> "Rules | None":
+    """The rules for a test table, which may also have those classes of a kept model that the training rows lack."""
+    if kept is None or table.rules is None or not table.classes:
+        return table.rules
+    shared = _classes.numbers(kept.classes, table.classes)
+    return table.rules._replace(classes=[*table.classes, *(name for name in kept.classes if name not in shared)])
 
 
 def _is_file(part: Any) -> bool:
@@ -128,19 +171,22 @@ def with_columns(options: Values) -> Values:
     """The options that are given, with the names of columns as texts."""
     own = {name: x for name, x in options.items() if x is not None}
     own |= {name: [str(x) for x in _validate.listed(own[name])] for name in own if OPTIONS[name].kind == "list"}
-    return own | {name: str(own[name]) for name in own.keys() & {"label", "client", "node", "part"}}
+    return own | {name: str(own[name]) for name in own.keys() & {"label", "client", "node", "part", "id"}}
 
 
-def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool) -> Data:
+def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool = False, pools_test: bool = False) -> Data:
     """Numbers the classes from 0, or makes the labels floats; a second table keeps the clients that it names.
 
-    With `by_client`, it may name no others.
+    With `by_client`, it may name no others; with `pools_test`, they are ignored.
     """
     if "x" not in table.examples:
         raise ValueError(
             "compare(train): the table has a leaf for each party; give `parties` to compare and not to read_table, or "
             "give table.examples and your model."
         )
+    if table.rules is not None and alignment.is_table(test):
+        test = alignment.second_table("compare(test)", test, table.rules)
+    test = alignment.inputs("compare(test)", test, table.rules)
     if isinstance(test, data.Table) and "y" not in test.examples:
         raise ValueError("compare(test): the table has no column of labels; give one that has.")
     kind, rules = _task(table, test, task), table.rules
@@ -154,8 +200,11 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool) -> 
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
     if isinstance(test, data.Table):
-        test = _test_examples(test, table.clients, needs_clients=by_client)
-    whole = Data(train, test, kind=kind, rules=rules, classes=names, clients=table.clients, outputs=len(table.classes))
+        is_pooled = pools_test and not by_client
+        test = test.examples if is_pooled else _test_examples(test, table.clients, needs_clients=by_client)
+    whole = Data(
+        train, test, kind=kind, rules=rules, classes=names, clients=table.clients, declared_classes=table.classes
+    )
     return whole._replace(is_renumbered=not table.classes, feature_names=table.names.get("x", ()))
 
 

@@ -1,8 +1,9 @@
 """Reads the corpus of a language model: texts with a tokenizer, a file of tokens, or the embedded Shakespeare."""
 
 import contextlib
+import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from jfed.data import _corpus, _splits
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import libsvm, pretrained
+from jfed.experiment._workloads.data.encoding import Prior
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.text.windows import Text, Windows
 from jfed.experiment.options import OPTIONS, names, of_reader
@@ -84,13 +86,14 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     name, tokenizer = _tokenizer(options.get("tokenizer"), models)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
     given |= {"tokenizer": tokenizer, "separator": _separator(options.get("join_rows"))}
-    splits = _splits.Splits(())
+    splits, kept = _splits.Splits(()), options.get("prior", Prior()).kept.characters
     if source == EMBEDDED:
         given.setdefault("client", "role")
-        corpus = _corpus.read(data.speeches(), **given)
+        corpus = _with_characters(kept, functools.partial(_corpus.read, data.speeches(), **given), None)
     else:
         splits = _corpus.splits_of(source)
-        corpus = _corpus.read(list(splits.train), like=_alphabet(splits, given), **given)
+        read_train = functools.partial(_corpus.read, list(splits.train), **given)
+        corpus = _with_characters(kept, read_train, _alphabet(splits, given))
         test = _corpus.validation_file(splits.train[0]) if test is None and len(splits.train) == 1 else test
     windows, tested = Windows.of(corpus.tokens, corpus.bounds, length), max(tokens // length, 1)
     clients = [client for client, size in zip(corpus.clients, windows.size, strict=False) if size]
@@ -128,6 +131,19 @@ def read(options: Values, models: Sequence[Any]) -> Data:
         has_name_of_kit=source == EMBEDDED and "data_name" not in options,
         text=text,
     )
+
+
+def _with_characters(kept: str, read: Callable[..., _corpus.Corpus], like: _corpus.Corpus | None) -> _corpus.Corpus:
+    """Reads a corpus; if its tokens are characters, they get the numbers that a kept model has for them."""
+    corpus = read(like=like)
+    if not kept or corpus.characters in ("", kept):
+        return corpus
+    if new := sorted({*corpus.characters} - {*kept}):
+        raise ValueError(
+            f"compare(start_from): the text has the characters {_validate.shown(new)}, for which the model has no "
+            "tokens. Remove them, or train both models with tokenizer=bytes."
+        )
+    return read(like=corpus._replace(characters=kept))
 
 
 def _alphabet(splits: _splits.Splits, given: Values) -> _corpus.Corpus | None:
@@ -178,7 +194,23 @@ def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
         raise ValueError(
             f"compare(tokenizer={type(given).__name__}): give its name or its folder, which results record."
         )
-    return str(given), str(given) if given in _PLAIN else data.tokenizer(str(given))
+    if given in _PLAIN:
+        return str(given), str(given)
+    tokenizer = data.tokenizer(str(given))
+    for source in sorted({pretrained.source_of(model) for model in models if pretrained.is_name(model)} - {str(given)}):
+        _warn_of_other_tokens(str(given), tokenizer, source)
+    return str(given), tokenizer
+
+
+def _warn_of_other_tokens(name: str, tokenizer: Any, source: str) -> None:
+    """Warns if a pretrained model comes with a tokenizer, and the given one has other numbers for its tokens."""
+    try:
+        own = data.tokenizer(source).inner.get_vocab()
+    except ValueError:  # it has none, so that one must be given
+        return
+    if not own.items() <= tokenizer.inner.get_vocab().items():
+        what = f"compare(tokenizer={name}): {source} was trained with other numbers for its tokens"
+        messages.warn(messages.DoubtfulModel, what, "Leave out the tokenizer, so that the model takes its own")
 
 
 def _with_a_window(source: Any, windows: Windows) -> Windows:

@@ -1,0 +1,89 @@
+"""Reads PyTorch's weights for `start_from`: a module, its `state_dict`, a file of `torch.save`, or safetensors."""
+
+import os
+import pickle
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jfed import _hub, _machine, _torch, _validate, models, tree
+from jfed._storage import _files
+from jfed.models.pytorch import origin_of
+
+_OF_TORCH_SAVE = (".pt", ".pth", ".bin", ".ckpt")
+_SAFETENSORS = ".safetensors"
+
+
+def is_file(source: Any) -> bool:
+    """Whether a value is the path of such weights."""
+    if not isinstance(source, str | os.PathLike):
+        return False
+    return os.fspath(source).lower().endswith((*_OF_TORCH_SAVE, _SAFETENSORS)) and not _files.stored(source).is_dir()
+
+
+def by_path(source: Any, model: Any, paths: Mapping[str, Any]) -> dict[str, Any]:
+    """The arrays of parameters or of PyTorch's weights, by the paths that a model has for them.
+
+    Args:
+      source: parameters, or any form of PyTorch's weights.
+      model: the one that they are for.
+      paths: those of its parameters.
+
+    Returns:
+      The arrays, whose names and shapes the caller checks.
+    """
+    state = _read(_files.located(source)) if is_file(source) else source
+    state = _without_training_state(state.state_dict() if _torch.is_a(state, "nn.Module") else state)
+    arrays = tree.by_path(state)
+    is_flat = isinstance(state, Mapping) and arrays.keys() == state.keys()
+    has_tensors = any(_torch.is_a(x, "Tensor") for x in arrays.values())
+    if origin_of(model) is not None and is_flat and (has_tensors or arrays.keys() != paths.keys()):
+        return tree.by_path(_converted(state, model))
+    if has_tensors and arrays.keys() != paths.keys() and origin_of(model) is None:
+        raise ValueError(
+            "compare(start_from): these are the weights of a PyTorch module, and the model is none. Give that module "
+            "as the model, as in mine.py:Net."
+        )
+    dotted = {path.replace("/", "."): path for path in paths} if is_flat else {}
+    return {dotted.get(name, name): _torch.array(x) if has_tensors else x for name, x in arrays.items()}
+
+
+def _converted(state: Mapping[str, Any], model: Any) -> Any:
+    tensors = {name: x if _torch.is_a(x, "Tensor") else _torch.tensor(x) for name, x in state.items()}
+    try:
+        return models.from_state_dict(model, tensors)
+    except ValueError as error:
+        raise ValueError(f"compare(start_from): the state_dict does not fit the module. {error}") from None
+
+
+def _read(path: Path) -> Any:
+    where = f"compare(start_from={path})"
+    if not path.is_file():
+        raise ValueError(f"{where}: there is no such file. Give its path from the current folder.")
+    if path.suffix.lower() == _SAFETENSORS:
+        safetensors = _machine.optional("safetensors", _hub.EXTRA)
+        try:
+            with safetensors.safe_open(path, "numpy") as file:
+                return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        except safetensors.SafetensorError as error:
+            raise ValueError(f"{where}: it is damaged ({error}). Save or copy it again.") from None
+    try:
+        return _torch.package().load(path, map_location="cpu", weights_only=True)
+    except (pickle.UnpicklingError, RuntimeError, EOFError, KeyError, IndexError):
+        raise ValueError(
+            f"{where}: PyTorch cannot read it as weights alone, and other objects could run code. Save them by "
+            "torch.save(module.state_dict(), path)."
+        ) from None
+
+
+def _without_training_state(state: Any) -> Any:
+    """The `state_dict` in a checkpoint such as {"model": ..., "optimizer": ..., "epoch": 3}; else the value itself."""
+    entries = state.items() if isinstance(state, Mapping) else ()
+    inner = [name for name, x in entries if isinstance(x, Mapping) and x and all(map(_is_tensor, x.values()))]
+    if len(inner) > 1 and len(inner) < len(state):
+        raise ValueError(f"compare(start_from): it has the state_dicts {_validate.shown(inner)}. Give one of them.")
+    return state[inner[0]] if len(inner) == 1 and not any(map(_is_tensor, state.values())) else state
+
+
+def _is_tensor(x: Any) -> bool:
+    return _torch.is_a(x, "Tensor")

@@ -1,0 +1,71 @@
+"""Faults in the encoding of tables: of sites, of parties, of kept models, and of resumed runs."""
+
+from planted import Fault
+
+_DATA = "jfed/experiment/_workloads/data"
+
+FAULTS = [
+    Fault(
+        "encoding: the mean of the sites weighs all alike",
+        "jfed/data/_tables/_sites.py",
+        '{"count": rows - gaps, "sum": learned * (rows - gaps)}',
+        '{"count": 1, "sum": learned}',
+        "tests/data/test_sites.py -k rules_of_summaries",
+    ),
+    Fault(
+        "encoding: only gaps at all sites get an indicator",
+        "jfed/data/_tables/_sites.py",
+        'if any(own[name]["gaps"]',
+        'if all(own[name]["gaps"]',
+        "tests/data/test_sites.py -k rules_of_summaries",
+    ),
+    Fault(
+        "encoding: a party keeps its own order of rows",
+        "jfed/data/_tables/_parties.py",
+        "frame.loc[ids]",
+        "frame[frame.index.isin(ids)]",
+        "tests/experiment/test_party_files.py -k joined_table",
+    ),
+    Fault(
+        "encoding: a gap is decoded as the first category",
+        "jfed/data/_tables/_decoding.py",
+        "np.full(len(x), 0.5)",
+        "np.full(len(x), 0.0)",
+        "tests/experiment/test_party_files.py -k joined_table",
+    ),
+    Fault(
+        "encoding: a test set keeps its own numbers of classes",
+        f"{_DATA}/alignment.py",
+        '("train", "test", "own_test",',
+        '("train", "own_test",',
+        "tests/experiment/test_one_encoding.py -k images_get",
+    ),
+    Fault(
+        "encoding: probabilities add up over the rows",
+        "jfed/experiment/_predicting.py",
+        "axis=1)",
+        "axis=0)",
+        "tests/experiment/test_predicting.py -k kept_scaling",
+    ),
+    Fault(
+        "encoding: a released folder tests by the sites of its test file",
+        "jfed/experiment/plan/_priors.py",
+        "has_test and not is_by_client",
+        "False",
+        "tests/test_released.py -k encoding_that_it_began_with",
+    ),
+    Fault(
+        "encoding: a released folder takes the declared classes",
+        f"{_DATA}/alignment.py",
+        "return with_classes(whole, list(begun.classes))",
+        "return whole",
+        "tests/test_released.py -k encoding_that_it_began_with",
+    ),
+    Fault(
+        "encoding: the kept model is that of the last round",
+        "jfed/experiment/training/_keeping.py",
+        ' or result == "validation"',
+        "",
+        "tests/experiment/test_chosen_round.py -k asked_for_its_model",
+    ),
+]
