@@ -285,13 +285,23 @@ def _documents(given: Values) -> tuple[list[Values], Values, Path | None]:
         paths = given.pop("config")
         if len(paths) != 1:
             raise ValueError(f"compare(--config {' '.join(paths)}): give one file.")
-        return _config.read(paths[0]), given, _files.stored(paths[0]).parent
+        return _config.read(paths[0], _is_option), given, _files.stored(paths[0]).parent
     documents = _saved(given)
     if not documents:
         return [{}], given, None
     if not _experiments.are_in(documents[0]):
         given.pop("methods", None)
     return documents, given, _files.stored(given["out"])
+
+
+def _is_option(document: Values, name: str) -> bool:
+    """Whether a key of a file is an option, or an argument of one of its methods."""
+    if name in (*OPTIONS, _experiments.KEY):
+        return True
+    methods = document.get("methods") or ()
+    with contextlib.suppress(ValueError):  # which the comparison reports later
+        return name in _named_by(methods.values() if isinstance(methods, Mapping) else _validate.listed(methods))
+    return True
 
 
 def _saved(given: Values) -> list[Values]:

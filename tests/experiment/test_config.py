@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 from helpers.small_comparisons import cells_of
 
-from jfed.experiment import _by_name, _parser
+from jfed.experiment import _by_name, _parser, command
 from jfed.experiment.folder import _config, _repeat
 
 
@@ -48,3 +48,21 @@ def test_no_is_false_for_an_optional_flag_of_a_method_or_a_script():
     assert cells_of([ours], flag=_by_name.Word("no"))[0].values["flag"] is False
     script = dataclasses.make_dataclass("Options", [("flag", bool | None), ("name", str)])
     assert [one.values for one in _parser._of_file(script, {"flag": "no", "name": "true"})] == [["False"], ["true"]]
+
+
+def test_a_name_in_brackets_keeps_its_arguments(tmp_path):
+    text = "model: [mlp:64,32,16, mlp:8,two_nn]\nmethods: [fedprox:mu=1,epochs=2,Ours=fedavg]\nepochs: [1,2]"
+    found = arguments(tmp_path, text)
+    assert found["settings"] == {"model": ["mlp:64,32,16", "mlp:8", "two_nn"], "epochs": [1, 2]}
+    assert arguments(tmp_path, "tasks: [[label:1,2], [3,4]]")["tasks"] == [["label:1", 2], [3, 4]]
+    assert found["methods"] == ["fedprox:mu=1,epochs=2", "Ours=fedavg"]
+
+
+def test_a_key_may_only_hold_anchors_and_merges_may_form_a_chain(tmp_path):
+    (tmp_path / "c.yaml").write_text(
+        "anchors:\n  short: &short {rounds: 1, seeds: 1}\n  long: &long {<<: *short, rounds: 9}\n"
+        "tune: &lists {mu: [0]}\ngrid: *lists\nunused: {a: 1}\n<<: *long\n"
+    )
+    lists = {"tune": {"mu": ["0"]}, "grid": {"mu": ["0"]}}
+    expected = {"rounds": "9", "seeds": "1", "unused": {"a": "1"}} | lists
+    assert _config.read(tmp_path / "c.yaml", command._is_option) == [expected]

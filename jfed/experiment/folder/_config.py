@@ -11,14 +11,17 @@ If calls with different values have added to a folder, its config.yaml has one d
 
 import enum
 import os
+import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from jfed import messages
 from jfed._storage import _files
+from jfed.data import _classes
 from jfed.experiment._by_name import Values, literal
 
 FILE = "config.yaml"
@@ -28,8 +31,11 @@ _MOST_BYTES = 2**20
 _SWITCHES = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 
 
-def read(path: str | os.PathLike) -> list[Values]:
-    """The options in each document of a file, with underscores in their names."""
+def read(path: str | os.PathLike, is_option: Callable[[Values, str], bool] = lambda *_: True) -> list[Values]:
+    """The options in each document of a file, with underscores in their names.
+
+    A key whose table YAML's aliases use is left out, unless `is_option(document, key)`.
+    """
     import yaml
 
     path = _files.stored(path)
@@ -42,7 +48,7 @@ def read(path: str | os.PathLike) -> list[Values]:
         raise ValueError(f"--config {path}: its name must end in .toml, .yaml or .yml.")
     try:
         text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
-        documents = [tomllib.loads(text)] if is_toml else list(yaml.load_all(text, _loader()))
+        documents = [tomllib.loads(text)] if is_toml else list(yaml.load_all(text, _loader(is_option)))
     except UnicodeDecodeError as error:
         raise ValueError(f"--config {path}: it is no text in UTF-8 ({error.reason}); save it as that.") from None
     except (tomllib.TOMLDecodeError, yaml.YAMLError, RecursionError) as error:
@@ -100,7 +106,7 @@ def _plain(value: Any) -> Any:
     return value.item() if isinstance(value, np.number | np.bool_) else value
 
 
-def _loader() -> Any:
+def _loader(is_option: Callable[[Values, str], bool]) -> Any:
     """YAML's safe loader, which leaves all scalars but null as text, and refuses a name that occurs twice.
 
     YAML 1.1 would read `1e-3` as text, `010` as 8, `no` as False and `1:30` as 90; words are read as on the
@@ -114,10 +120,51 @@ def _loader() -> Any:
             for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
         }
 
-        def construct_mapping(self, node: Any, deep: bool = False) -> dict:
+        def compose_mapping_node(self, anchor: Any) -> Any:
+            node = super().compose_mapping_node(anchor)  # before any merge has added its names
             names = [name.value for name, _ in node.value if isinstance(name.value, str)]
             if twice := [name for name in names if names.count(name) > 1]:
                 raise yaml.YAMLError(f"{twice[0]} is given twice")
-            return super().construct_mapping(node, deep)
+            return node
+
+        def compose_sequence_node(self, anchor: Any) -> Any:
+            node = super().compose_sequence_node(anchor)
+            entries, node.value = node.value, node.value[:1]
+            for entry in entries[1:]:
+                last = node.value[-1]
+                if _continues(last, entry):
+                    node.value[-1] = yaml.ScalarNode(last.tag, f"{last.value},{entry.value}", None, entry.end_mark)
+                else:
+                    node.value.append(entry)
+            return node
+
+        def compose_document(self) -> Any:
+            self.aliased: list[Any] = []
+            return super().compose_document()
+
+        def compose_node(self, parent: Any, index: Any) -> Any:
+            is_alias, node = self.check_event(yaml.AliasEvent), super().compose_node(parent, index)
+            self.aliased += [node] * is_alias
+            return node
+
+        def construct_document(self, node: Any) -> Any:
+            pairs = node.value if isinstance(node, yaml.MappingNode) else ()
+            tables = {name.value: x for name, x in pairs if isinstance(x, yaml.MappingNode) and x.value}
+            holders = [n for n, x in tables.items() if x in self.aliased or all(y in self.aliased for _, y in x.value)]
+            document = super().construct_document(node)
+            for name in holders:
+                if name in document and not is_option(document, name.replace("-", "_")):
+                    messages.note(f"{name} is no option, and only holds anchors for the rest of the file.")
+                    del document[name]
+            return document
 
     return Loader
+
+
+def _continues(name: Any, entry: Any) -> bool:
+    """Whether an entry in brackets is a further argument of the one before, as 32 is in `[mlp:64,32]`."""
+    are_plain = all(isinstance(node.value, str) and node.style is None for node in (name, entry))
+    if not are_plain or entry.start_mark.index != name.end_mark.index + 1:
+        return False
+    has_arguments = re.match(r"[^\d:][^:]*:.", name.value) and not name.value.startswith(_classes.AS_LABEL)
+    return bool(has_arguments) and isinstance(literal(entry.value.rpartition("=")[2]), int | float)
