@@ -29,6 +29,8 @@ class Nodes(NamedTuple):
     """The other machines of a client map."""
 
     secret: Callable | None = None  # `key -> key` that only the server knows
+    session: Any = None  # of a server: what it knows of its nodes, which a recorded run saves
+    made: Any = None  # the `_declaration.Made` of one method that uses the client map
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,7 +47,7 @@ class Interface:
     members: tuple = ()  # the models among which the parameters of a `models.one_of` choose
     traits: Any = None  # of an aggregator's `update`
     view: Callable | None = None  # `(population, t) -> population`, from which a sampler draws
-    nodes: Nodes | None = None  # of a client map that sends its work to other machines
+    nodes: Nodes | None = None  # of a client map that sends its work to other machines, and of that work's `finish`
     declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
 
 

@@ -8,7 +8,7 @@ import math
 import os
 import ssl
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection
 
 from jfed._distributed import _tls
@@ -43,12 +43,27 @@ class Frames(Connection):
         """Starts TLS; a member gives the `host` whose certificate it expects."""
         self._session = _tls.Session(context, host, self._read_socket, self._write_socket)
 
+    def certified_name(self) -> str | None:
+        """The common name in the other side's certificate, if it has shown one that TLS has verified."""
+        return None if self._session is None else self._session.certified_name()
+
     def send_bytes(self, data: bytes) -> None:  # type: ignore[override]
         """Sends one message."""
+        self.send_parts([data])
+
+    def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
+        """Sends one message that has these bytes in a row, without copying large ones."""
         write = self._write_socket if self._session is None else self._session.write
-        length = _SHORT.pack(len(data)) if len(data) < 2**31 else _SHORT.pack(-1) + _LONG.pack(len(data))
-        for part in [length + data] if len(data) < _CHUNK else [length, data]:
+        size = sum(map(len, parts))
+        small = bytearray(_SHORT.pack(size) if size < 2**31 else _SHORT.pack(-1) + _LONG.pack(size))
+        for part in parts:
+            if len(small) + len(part) < _CHUNK:
+                small += part
+                continue
+            write(bytes(small))
             write(part)
+            small.clear()
+        write(bytes(small))
 
     def recv_bytes(self, maxlength: int | None = None) -> bytes:
         """Waits for one message of at most `maxlength` bytes, by default `limit`."""
@@ -89,7 +104,7 @@ class Frames(Connection):
             raise EOFError
         return data
 
-    def _write_socket(self, data: bytes) -> None:
+    def _write_socket(self, data: bytes | memoryview) -> None:
         left = memoryview(data)
         while left:
             left = left[os.write(self.fileno(), left) :]

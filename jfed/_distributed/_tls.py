@@ -4,7 +4,7 @@ import os
 import ssl
 import threading
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from jfed._storage import _files
 
@@ -21,21 +21,52 @@ def of_server(where: str, tls: tuple[File, File] | ssl.SSLContext) -> ssl.SSLCon
         raise ValueError(f"{where}(tls={tls!r}): give two PEM files, (certificate, key), or a server's ssl.SSLContext.")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    certificate, key = map(_files.located, tls)
+    return with_certificate(context, where, "tls", tls)
+
+
+def with_certificate(context: ssl.SSLContext, where: str, option: str, files: tuple[File, File]) -> ssl.SSLContext:
+    """Lets a context show a certificate, and returns it.
+
+    Args:
+      context: of a server or a member.
+      where: the function that was called.
+      option: its argument that has the files.
+      files: `(certificate, private key)`, in PEM.
+
+    Returns:
+      The same context.
+    """
+    if not isinstance(files, tuple | list) or len(files) != 2:
+        raise ValueError(f"{where}({option}={files!r}): give two PEM files, (certificate, key).")
+    certificate, key = map(_files.located, files)
 
     def refuse_password() -> NoReturn:  # OpenSSL would ask for it at a terminal, which a job does not have
         raise ValueError(
-            f"{where}(tls=({certificate}, {key})): the key has a password; give an ssl.SSLContext that has loaded "
-            "both by load_cert_chain(certificate, key, password)."
+            f"{where}({option}=({certificate}, {key})): the key has a password; give tls= an ssl.SSLContext that has "
+            "loaded both by load_cert_chain(certificate, key, password)."
         )
 
     try:
         context.load_cert_chain(certificate, key, refuse_password)
     except OSError as error:
         raise ValueError(
-            f"{where}(tls=({certificate}, {key})): they cannot be loaded ({error}); give the PEM files of a "
+            f"{where}({option}=({certificate}, {key})): they cannot be loaded ({error}); give the PEM files of a "
             "certificate and of its own private key."
         ) from None
+    return context
+
+
+def demanding_certificates(context: ssl.SSLContext, where: str, authority: File) -> ssl.SSLContext:
+    """Lets a server's context admit only members whose certificates are signed by one in a PEM file, or are in it."""
+    try:
+        context.load_verify_locations(_files.located(authority))
+    except (OSError, TypeError) as error:
+        raise ValueError(
+            f"{where}(authority={authority}): it cannot be loaded ({error}); give the PEM file of the authority that "
+            "has signed the nodes' certificates."
+        ) from None
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 
@@ -89,6 +120,12 @@ class Session:
             self._write(self._outgoing.read())  # after a failure, this tells the other side why
         return True
 
+    def certified_name(self) -> str | None:
+        """The one common name in the other side's verified certificate, if there is any."""
+        subject: Any = (self._tls.getpeercert() or {}).get("subject", ())
+        names = [value for part in subject for field, value in part if field == "commonName"]
+        return names[0] if len(names) == 1 else None
+
     def has_bytes(self) -> bool:
         """Whether bytes have left the stream that `read` has not returned yet."""
         with self._lock:
@@ -109,7 +146,7 @@ class Session:
                 raise EOFError
             return data
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         """Encrypts bytes and sends them."""
         left = memoryview(data)
         while left:

@@ -32,6 +32,9 @@ HELLO, REQUEST, ANSWER, REFUSED, DONE, _ALIVE, COMPILES = (bytes([i]) for i in r
 LOST = (EOFError, OSError)
 """Errors of reading and writing: the other process is gone, silent for too long, or uses another protocol."""
 
+Parts = list[bytes | memoryview]
+"""Bytes that follow each other in a message."""
+
 _HEADER = struct.Struct("<cxxxId")  # kind, number, value
 _LENGTH = struct.Struct("<I")
 _CHALLENGE = "md5" if sys.version_info < (3, 12) else "sha256"  # of multiprocessing.connection
@@ -40,6 +43,7 @@ _HELLO = 2**24  # bytes of a greeting, at most
 _ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without TLS
 _TAKEN = "another process has joined with the same number; give each a number of its own."
 _BOTH_TLS = "give tls= on both sides, with certificates that they trust."
+_CREDENTIAL = "A server with authority= needs a node's credential= to be a valid certificate of that authority."
 _GOODBYE = 5.0  # seconds that members have to close their connections
 _BEAT = 0.5  # seconds between messages of a member that compiles
 _PROBES = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
@@ -105,11 +109,12 @@ class Line(Frames):
         with self._plug() as plug:
             return plug.recv(_LENGTH.size + len(_ONLY_TLS), socket.MSG_PEEK).endswith(_ONLY_TLS)
 
-    def post(self, kind: bytes, number: int = 0, value: float = 0.0, payload: bytes = b"") -> None:
+    def post(self, kind: bytes, number: int = 0, value: float = 0.0, payload: bytes | Parts = b"") -> None:
         """Sends a message; raises one of `LOST`."""
+        parts = payload if isinstance(payload, list) else [payload]
         self.unanswered += kind == REQUEST
         with self._sending:
-            self.send_bytes(_HEADER.pack(kind, number, value) + payload)
+            self.send_parts([_HEADER.pack(kind, number, value), *parts])
 
     def give_up(self, number: int) -> None:
         """Tells a member that its answer to this request, above 0, will not count; it is still to be sent."""
@@ -121,7 +126,7 @@ class Line(Frames):
             pass
         return message
 
-    def answer_all(self, answer: Callable[[Message], tuple[int, float, bytes]]) -> Message:
+    def answer_all(self, answer: Callable[[Message], tuple[int, float, bytes | Parts]]) -> Message:
         """Answers the server's requests until a message of another kind comes, which it returns.
 
         `answer` is `request -> (number, value, payload)`. If the server has ended the work meanwhile, it is not sent.
@@ -150,6 +155,13 @@ class Line(Frames):
                 self._sending.release()
         self.close()
         return alive
+
+    def linger(self) -> None:
+        """Reads until the other process leaves: to close a socket with unread bytes would lose the last ones sent."""
+        deadline = time.monotonic() + _GOODBYE
+        with contextlib.suppress(*LOST):
+            while wait([self], max(deadline - time.monotonic(), 0.0)) and time.monotonic() < deadline:
+                self._read_socket(_HELLO)
 
     @contextlib.contextmanager
     def compiling(self) -> Iterator[None]:
@@ -222,7 +234,7 @@ def join(
                 "its authority's, and an address that it names in its subjectAltName."
             ) from None
         except ssl.SSLError as error:
-            raise ConnectionError(f"{where}: TLS has failed ({error.reason}); {_BOTH_TLS}") from None
+            raise ConnectionError(f"{where}: TLS has failed ({error.reason}); {_BOTH_TLS} {_CREDENTIAL}") from None
         except LOST as error:
             may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
             if not may_return or time.monotonic() > deadline:
@@ -251,19 +263,21 @@ class Members:
         patience: float = _HANDSHAKE,
         beat: float = 0.0,
         tls: ssl.SSLContext | None = None,
+        identify: Callable[[int, str | None], str] = lambda number, name: "",
     ):
         """Starts to accept members at a listening socket.
 
         `admit` is `(hello, lines) -> reason` to refuse a member, or ""; one whose number is taken replaces the other.
         `tell` is called with a line of text about each process that was turned away. `patience` is that of `Line`.
         `beat` is the number of seconds between signs of life, for members that wait for long with little patience.
-        With `tls`, all connections are encrypted.
+        With `tls`, all connections are encrypted. `identify` is `(number, common name of its certificate) -> reason`,
+        like `admit` and before it.
         """
         self.lines: dict[int, Line] = {}
         self.changed = threading.Condition()
         self.beat, self._authkey, self._admit, self._tell, self._patience = beat, authkey, admit, tell, patience
         self._door: socket.socket | None = door
-        self._over, self._tls = threading.Event(), tls
+        self._over, self._tls, self._identify = threading.Event(), tls, identify
         door.settimeout(0.5)  # so that the thread notices the end on any system
         self._accepting = threading.Thread(target=self._accept, args=(door,), daemon=True)
         self._accepting.start()
@@ -348,7 +362,8 @@ class Members:
                 with self.changed:
                     if self._door is None:
                         return
-                    if not (why := self._admit(hello, self.lines)):
+                    why = self._identify(hello.number, line.certified_name()) or self._admit(hello, self.lines)
+                    if not why:
                         old = self.lines.pop(hello.number, None)
                         line.be_patient(self._patience)
                         self.lines[hello.number] = line
@@ -363,7 +378,9 @@ class Members:
             except (AuthenticationError, AssertionError):
                 self._tell("a process with another authkey was turned away; give both sides the same.")
             except ssl.SSLError as error:
-                self._tell(f"a connection was turned away, since TLS has failed ({error.reason}); {_BOTH_TLS}")
+                reason = getattr(error, "verify_message", None) or error.reason
+                self._tell(f"a connection was turned away, since TLS has failed ({reason}); {_BOTH_TLS}")
+                line.linger()
             except LOST:
                 self._tell("a connection that did not speak the protocol of this version of jfed was ignored.")
 
@@ -392,10 +409,15 @@ def check_key(where: str, authkey: bytes, least: int) -> None:
 
 def packed(arrays: Sequence[np.ndarray]) -> bytes:
     """The bytes of a list of arrays: a description in JSON, then the raw arrays."""
+    return b"".join(parts_of(arrays))
+
+
+def parts_of(arrays: Sequence[np.ndarray]) -> Parts:
+    """The same bytes, without a copy of the arrays."""
     arrays = [np.asarray(x) for x in arrays]
     kinds = [x.dtype.name if x.dtype.kind == "V" else x.dtype.str for x in arrays]  # bfloat16 and its like have no code
     description = json.dumps([[kind, x.shape] for kind, x in zip(kinds, arrays, strict=True)]).encode()
-    return b"".join([_LENGTH.pack(len(description)), description, *(x.tobytes() for x in arrays)])
+    return [_LENGTH.pack(len(description)), description, *(x.ravel().view(np.uint8).data for x in arrays)]
 
 
 def unpacked(data: bytes | memoryview) -> list[np.ndarray]:

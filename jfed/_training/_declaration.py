@@ -142,6 +142,16 @@ class Call(NamedTuple):
     kwargs: dict[str, Any]
 
 
+@dataclasses.dataclass(eq=False)
+class Made:
+    """What a method for nodes is made of; they compare its values with those of their server."""
+
+    work: ClientWork
+    uplink: optax.GradientTransformation | None
+    summed_as: Summation | None
+    calls: tuple[Call, ...] = ()  # the outermost first; they return only after the round is made
+
+
 @dataclasses.dataclass(frozen=True)
 class Declaration:
     """The messages, the work and the needs of a method.
@@ -174,6 +184,7 @@ class Declaration:
       local_round: of the DiLoCo family, the `LocalRound` with the pieces of its round.
       on_mesh: of `parallel.on_mesh`, what it has planned.
       simulates_server: of a strategy, whether one device computes for all workers of a server.
+      nodes: those of its client map, if that sends the work to other machines.
     """
 
     name: str = "algorithm"
@@ -201,6 +212,7 @@ class Declaration:
     local_round: Any = None
     on_mesh: Any = None
     simulates_server: bool = False
+    nodes: _marks.Nodes | None = None
 
     def gradients_in_step(self, key: jax.Array) -> int | jax.Array:
         """The gradients of one local step in the round of this key."""
@@ -326,7 +338,11 @@ class _Redeclared:
 
 def _noted(call: Call, function: Callable) -> Any:
     made = function(*call.args, **call.kwargs)
-    return changed(made, calls=(call, *of(made).calls)) if isinstance(made, Algorithm) else made
+    if not isinstance(made, Algorithm):
+        return made
+    if (nodes := of(made).nodes) is not None and nodes.made is not None:
+        nodes.made.calls = (call, *nodes.made.calls)
+    return changed(made, calls=(call, *of(made).calls))
 
 
 def _own(round_fn: Callable) -> Declaration | None:

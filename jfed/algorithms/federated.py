@@ -122,10 +122,12 @@ def federated(
         _validate.at_least_one("federated", "num_clients", num_clients, "it is the number of clients in the population")
     nodes = _marks.of(client_map).nodes
     combination = _combination(aggregator, summed_as, normalise_by, reaches_nodes=nodes is not None)
+    if nodes is not None:
+        nodes = nodes._replace(made=_declaration.Made(work, uplink, summed_as))
     if uplink is not None:
         uplink = _optimizer.transform_of("federated", "uplink", uplink)
         uplink = uplink if summed_as is None else encoded.uplink_for(summed_as, uplink)
-    side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes, has_default_map=has_default_map)
+    side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes, has_default_map=has_default_map, nodes=nodes)
     side = side if message is None else dataclasses.replace(side, message=message)
     side = side if decode is None else dataclasses.replace(side, decode=decode)
     server = _optimizer.widened(statistics.beside(server)) if message is None else server
@@ -139,7 +141,8 @@ def federated(
     sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
     options = _declaration.Parts(work, aggregator, summed_as, normalise_by, server)
     secret = nodes.secret if nodes is not None and summed_as is not None and summed_as.apart else None
-    return _declaration.marked(method, _declaration.Declaration("federated", sent, parts=options, secret=secret))
+    declaration = _declaration.Declaration("federated", sent, parts=options, secret=secret, nodes=nodes)
+    return _declaration.marked(method, declaration)
 
 
 def _combination(

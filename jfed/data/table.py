@@ -12,6 +12,7 @@ import numpy as np
 
 from jfed import _machine, messages
 from jfed._storage import _files, _formats
+from jfed._training import _columns
 from jfed._training._labels import NO_LABEL
 from jfed._validate import listed, shown
 from jfed.data import _classes
@@ -196,6 +197,7 @@ def read_table(
         examples["y"] = y.astype(np.int32) if whole else _short(cells, label, y)
     owner, clients = (found[client].value, found[client].learned) if client in found else (None, [])
     count = {name: int(column.gap.sum()) for name, column in found.items() if column.gap.any()}
+    _columns.tie(examples, names | {_columns.CLASSES: rules.classes})
     return Table(examples, owner, names, rules.classes, clients, count, rules)
 
 

@@ -31,7 +31,7 @@ def header(slots: int, at_most: int, times: int) -> np.ndarray:
     return np.array([slots, at_most, times], np.int32)
 
 
-def opened(request: Request, client: int) -> tuple[list[np.ndarray], tuple[int, ...], int]:
+def opened(request: Request, who: str) -> tuple[list[np.ndarray], tuple[int, ...], int]:
     """The arrays of a request to train, the size of its cohort if it has a `header`, and the node's slots in it."""
     arrays = list(request.arrays)
     if not request.work.startswith(_works.MASKED):
@@ -40,9 +40,7 @@ def opened(request: Request, client: int) -> tuple[list[np.ndarray], tuple[int, 
         slots, at_most, times = map(int, arrays.pop())
         if 1 <= times <= slots <= _words.MOST_SLOTS and at_most >= 0:
             return arrays, (slots, at_most), times
-    raise ValueError(
-        f"node {client}: the server has sent no size of its secure sum; run the same version on both sides."
-    )
+    raise ValueError(f"{who}: the server has sent no size of its secure sum; run the same version on both sides.")
 
 
 def fewest_of(one: _works.Asked) -> int:

@@ -1,5 +1,6 @@
 """What a server sends to a node."""
 
+import collections
 import itertools
 import math
 from collections.abc import Sequence
@@ -30,11 +31,13 @@ class Request(_RequestFields):
 
     Attributes:
       frozen: describes the server's frozen model, if it has one. It is no part of the tuple, which transports unpack.
+      offer: the server's settings and columns, which a node compares with its own; no part of the tuple either.
     """
 
     __module__ = "jfed.deploy.node"  # where all versions find it in a pickle
 
     frozen: str = ""
+    offer: str = ""
     _answer_bytes: float = math.inf  # of the longest answer that the server reads; it does not travel
 
     def __new__(cls, work: str, arrays: Sequence[np.ndarray], number: int, used: int, frozen: str = "") -> Self:
@@ -56,10 +59,24 @@ class Request(_RequestFields):
         return request
 
     def _replace(self, **changes: Any) -> Self:
-        return bounded(type(self)(**self._asdict() | {"frozen": self.frozen} | changes), self._answer_bytes)
+        offer = changes.pop("offer", self.offer)
+        request = type(self)(**self._asdict() | {"frozen": self.frozen} | changes)
+        if offer:
+            request.offer = offer
+        return bounded(request, self._answer_bytes)
 
-    def __getstate__(self) -> dict | None:
-        return {name: x for name, x in vars(self).items() if name != "_answer_bytes"} or None
+    def __getstate__(self) -> Any:
+        state = {name: x for name, x in vars(self).items() if name not in ("_answer_bytes", "offer")} or None
+        if not self.offer:
+            return state
+        # A request of version 0.6 takes no attributes, so the offer rides on a dict in which pickle finds none to set.
+        carrier = collections.OrderedDict[str, Any]()
+        vars(carrier)["offer"] = self.offer
+        return state, carrier
+
+    def __setstate__(self, state: Any) -> None:
+        state, carrier = state if isinstance(state, tuple) else (state, None)
+        vars(self).update(state or {}, **getattr(carrier, "__dict__", {}))
 
     __replace__ = _replace
 

@@ -3,11 +3,14 @@
 Nodes train before they agree on masks, so one that is late costs the others nothing. A node counts once its masked
 words have arrived.
 
+A sum that is discarded is tried again. Once the server has asked for the shares that remove masks, only the same nodes
+may try, since late shares could still decrypt the first sum, and two sums show their difference.
+
 Notation: C slots of the cohort.
 """
 
 import collections
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 
 import jax
 import jax.numpy as jnp
@@ -17,16 +20,17 @@ from jfed import messages
 from jfed._training._summands import protection_of
 from jfed.core import Cohort, Shared, Tree
 from jfed.deploy import _masking, _words, _works
+from jfed.deploy._asking import Answers, Asker
 from jfed.deploy._masking import KEY_BYTES, SEALED_BYTES, SHARE_BYTES, as_rows, by_node
 from jfed.deploy._request import Request
 from jfed.privacy.secagg import protocol, secrets
 
-Ask = Callable[[Mapping[int, Request], Sequence[jax.ShapeDtypeStruct]], dict[int, Sequence[np.ndarray]]]
-"""Sends requests, and returns the answers that have these shapes."""
+_ATTEMPTS = 3
+"""Of one sum. Under central and distributed DP, each in which a node sends its words costs an update of its budget."""
 
 
 class _NoSum(Exception):
-    """Ends a round whose sum cannot be decrypted."""
+    """Ends an attempt whose sum cannot be decrypted."""
 
 
 class SecureSum:
@@ -55,31 +59,36 @@ class SecureSum:
             jax.ShapeDtypeStruct(x.shape, x.dtype) for x in sums
         ]
 
-    def collect(self, ask: Ask, requests: Mapping[int, Request], ids: np.ndarray) -> tuple[list[int], list]:
+    def collect(self, ask: Asker, requests: Mapping[int, Request], ids: np.ndarray) -> tuple[list[int], list]:
         """Asks the nodes of the slots `ids` [C]; returns those in the sum, and arrays of `shapes`."""
         times = collections.Counter(ids.tolist())
         requests = {
             i: one._replace(arrays=[*one.arrays, _masking.header(*self._size, times[i])]) for i, one in requests.items()
         }
-        advertised = _typed(ask, requests, [jax.ShapeDtypeStruct((), np.int32), _octets(KEY_BYTES)])
-        advertised = {i: answer for i, answer in advertised.items() if _has_keys(i, answer[1].tobytes())}
-        without_update = [i for i, (fewest, _) in advertised.items() if fewest <= 0]
-        demands = {i: max(int(fewest), self._fewest) for i, (fewest, _) in advertised.items() if fewest > 0}
-        phases = None
-        try:
-            members = _satisfied(demands)
-            public = {i: advertised[i][1].tobytes() for i in members}
+        reported, total, without_update = list[int](), self._layout.total([]), set[int]()
+        fixed: list[int] = []  # the nodes of a sum that the server has begun to decrypt
+        for attempt in range(1, _ATTEMPTS + 1):
+            asked = {i: requests[i] for i in fixed} or requests
+            demands, public = self._advertised(ask, asked, at_least=len(fixed))
+            without_update |= {i for i, fewest in demands.items() if not fewest}
+            members = _satisfied({i: fewest for i, fewest in demands.items() if fewest})
+            if not members or len(members) < len(fixed):  # waiting has not helped, or could not
+                _works.tell(f"the secure sum is discarded: its nodes demand more updates than {len(demands)} can give")
+                break
+            for i in sorted(demands.keys() - members - without_update):
+                _works.tell(f"{ask.listed([i])} demands a sum of {demands[i]} updates; the round goes on without")
             threshold = max((len(members) - 1) // 2 + 1, max(demands[i] for i in members) - 1)
-            phases = _Phases(ask, requests[members[0]].number, threshold)
-            reported, total = self._decrypted(phases, public)
-            if total[-1] != sum(times[i] for i in reported):
-                raise _NoSum("its masks do not cancel, so a node has sent wrong words or shares")
-        except _NoSum as why:
-            _works.tell(f"the secure sum is discarded: {why}")
-            if phases is not None:
+            phases = _Phases(ask, requests[members[0]].number, threshold, needs_all=bool(fixed))
+            try:
+                reported, total = self._decrypted(phases, {i: public[i] for i in members}, times)
+                break
+            except _NoSum as why:
+                _works.tell(f"the secure sum is discarded: {why}")
                 phases.discard()
-            reported, total = [], self._layout.total([])
-        return reported, [np.isin(ids, reported), np.isin(ids, without_update), *self._layout.arrays(total)]
+                fixed = phases.unmasked or fixed
+                if attempt == _ATTEMPTS:
+                    ask.give_up(requests, self._fewest, f"its secure sum was discarded {attempt} times: {why}")
+        return reported, [np.isin(ids, reported), np.isin(ids, list(without_update)), *self._layout.arrays(total)]
 
     def mapped(self, shared: Shared, clients: Cohort, results: list[jax.Array]) -> tuple[Tree, Tree]:
         """What a client map returns for the work of `federated`, from these arrays."""
@@ -98,7 +107,32 @@ class SecureSum:
             "dropped": jnp.sum(has_no_update & (clients.weight != 0), dtype=jnp.int32),
         }
 
-    def _decrypted(self, phases: "_Phases", public: dict[int, bytes]) -> tuple[list[int], np.ndarray]:
+    def _advertised(
+        self, ask: Asker, requests: Mapping[int, Request], at_least: int
+    ) -> tuple[dict[int, int], dict[int, bytes]]:
+        """Lets nodes train until they allow a sum; returns the updates that each demands, or 0, and their keys."""
+
+        def demands_in(answers: Answers) -> dict[int, int]:
+            valid = {i: int(fewest) for i, (fewest, public) in answers.items() if _has_keys(public)}
+            return {i: max(fewest, self._fewest) if fewest > 0 else 0 for i, fewest in valid.items()}
+
+        def needs(answers: Answers) -> int:
+            ready = {i: fewest for i, fewest in demands_in(answers).items() if fewest}
+            if _satisfied(ready):
+                return at_least
+            lacking = min([max(fewest - place, 1) for place, fewest in enumerate(sorted(ready.values()), 1)] or [0])
+            return max(len(answers) + max(lacking, self._fewest - len(ready)), at_least)
+
+        like = [jax.ShapeDtypeStruct((), np.int32), _octets(KEY_BYTES)]
+        answers = _typed(ask.until(requests, like, needs), like)
+        demands = demands_in(dict(answers))
+        for i in sorted(answers.keys() - demands.keys()):
+            _works.tell(f"{ask.listed([i])} answered with an invalid public key; the round goes on without")
+        return demands, {i: answers[i][1].tobytes() for i in demands}
+
+    def _decrypted(
+        self, phases: "_Phases", public: dict[int, bytes], times: Mapping[int, int]
+    ) -> tuple[list[int], np.ndarray]:
         """Runs the protocol; returns the nodes whose words have arrived, and the sum of these."""
         members = list(public)
         neighbours: Tree = {i: [other for other in members if other != i] for i in members}
@@ -117,24 +151,36 @@ class SecureSum:
         answers = phases.run(_masking.UNMASK, arrived, [_octets(len(routed) - 1, SHARE_BYTES)])
         shares = {i: by_node(sorted(routed[i]), rows, SHARE_BYTES) for i, (rows,) in answers.items()}
         left = protocol.mask_keys_left(server, reported, shares)
-        return reported, protocol.unmasked(self._layout.total(list(masked.values())), left)
+        total = protocol.unmasked(self._layout.total(list(masked.values())), left)
+        if total[-1] != sum(times[i] for i in reported):
+            raise _NoSum("its masks do not cancel, so a node has sent wrong words or shares")
+        return reported, total
 
 
 class _Phases:
-    """Asks the nodes of one sum, as long as enough of them are left to restore each other's secrets."""
+    """Asks the nodes of one sum, as long as enough of them are left to restore each other's secrets.
 
-    def __init__(self, ask: Ask, number: int, threshold: int):
-        self._ask, self.number, self.threshold = ask, number, threshold
+    Attributes:
+      unmasked: the nodes whose masks the server has asked to remove.
+    """
+
+    def __init__(self, ask: Asker, number: int, threshold: int, *, needs_all: bool):
+        self._ask, self.number, self.threshold, self._needs_all = ask, number, threshold, needs_all
+        self.unmasked: list[int] = []
         self._have_sent: list[int] = []  # their masked words
 
     def run(self, phase: str, arrays: Mapping[int, list], like: list) -> dict[int, list[np.ndarray]]:
         # A node forgets the request that it answers too late, but by the last phase its update counts.
         number = self.number + (phase == _masking.UNMASK)
-        answers = _typed(self._ask, {i: Request(phase, own, number, -1) for i, own in arrays.items()}, like)
+        if phase == _masking.UNMASK:
+            self.unmasked = list(arrays)
+        answers = _typed(self._ask({i: Request(phase, own, number, -1) for i, own in arrays.items()}, like), like)
         if phase == _masking.MASK:
             self._have_sent = list(answers)
-        if len(answers) <= self.threshold:
-            raise _NoSum(f"it needs {self.threshold + 1} nodes to its end, and has {len(answers)} left")
+        needed = len(arrays) if self._needs_all and not self.unmasked else self.threshold + 1
+        if len(answers) < needed:
+            gone = self._ask.listed(arrays.keys() - answers.keys())
+            raise _NoSum(f"it needs {needed} nodes to its end, and has lost {gone}")
         return answers
 
     def discard(self) -> None:
@@ -143,13 +189,12 @@ class _Phases:
             self._ask(dict.fromkeys(self._have_sent, Request(_masking.DISCARD, [], self.number, -1)), [])
 
 
-def _has_keys(node: int, public: bytes) -> bool:
+def _has_keys(public: np.ndarray) -> bool:
     """Whether other nodes can agree on secrets with both keys of a node; if not, they would all leave the round."""
     try:
-        for key in (public[: KEY_BYTES // 2], public[KEY_BYTES // 2 :]):
-            secrets.agree(bytes(range(32)), key)
+        for key in np.split(np.asarray(public, np.uint8), 2):
+            secrets.agree(bytes(range(32)), key.tobytes())
     except ValueError:
-        _works.tell(f"node {node} answered with an invalid public key; the round goes on without")
         return False
     return True
 
@@ -159,16 +204,11 @@ def _satisfied(demands: Mapping[int, int]) -> list[int]:
     members = sorted(demands, key=demands.__getitem__)
     while members and demands[members[-1]] > len(members):
         members.pop()
-    if not members:
-        raise _NoSum(f"its nodes demand more updates than the {len(demands)} that are ready")
-    for i in sorted(demands.keys() - members):
-        _works.tell(f"node {i} demands a sum of {demands[i]} updates; the round goes on without")
     return sorted(members)
 
 
-def _typed(ask: Ask, requests: Mapping[int, Request], like: list) -> dict[int, list[np.ndarray]]:
+def _typed(answers: Answers, like: list) -> dict[int, list[np.ndarray]]:
     """The answers in the dtypes of `like`, which a transport may have changed."""
-    answers = ask(requests, like)
     return {i: [np.asarray(x, y.dtype) for x, y in zip(answers[i], like, strict=True)] for i in sorted(answers)}
 
 

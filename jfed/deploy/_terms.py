@@ -1,5 +1,6 @@
 """The terms that a node holds whatever its server asks for: the partners of a secure sum, and a privacy budget."""
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -7,9 +8,9 @@ import jax
 import numpy as np
 
 from jfed import _marks, _validate, messages
-from jfed._training._declaration import Covered
-from jfed.core import Tree
-from jfed.deploy import _works
+from jfed._training._declaration import Covered, Made
+from jfed.core import ClientWork, Tree
+from jfed.deploy import _declared, _works
 from jfed.deploy._request import Request
 from jfed.privacy.mechanisms import Mechanism
 
@@ -61,12 +62,30 @@ class Terms(NamedTuple):
                     "the work, summed_as and uplink of privacy.mechanism."
                 )
 
+    def check_noise(self, who: str, rows: int, works: Iterable[_works.Asked]) -> None:
+        """Refuses a method with less noise than the node's mechanism has for so many rows."""
+        if self.mechanism is None:
+            return
+        work = self.mechanism.work
+        calibrated = _declared.of(Made(work, self.mechanism.uplink, self.mechanism.summed_as))
+        cure = "make the method of the mechanism's work, summed_as and uplink"
+        for one in works:
+            own = one.declared.noises(rows)
+            for group, least in calibrated.noises(rows).items():
+                if own.get(group, least) < least and _declared.differ(own[group], least):
+                    raise ValueError(
+                        f"{who}: its method has the noise multiplier {own[group]:.4g}, and its budget needs "
+                        f"{least:.4g}; {cure}."
+                    )
+            if work.by_example and (why := _other_batches(one, work, calibrated, rows)):
+                raise ValueError(f"{who}: its method {why} than its budget is calibrated for; {cure}.")
+
     def check_without_file(self, where: str) -> None:
         """Refuses a budget that a restart would renew."""
         if self.updates is not None:
             raise ValueError(f"{where}(memory=None): a restart would renew the node's budget; give memory= a path.")
 
-    def charged(self, client: int, spent: Spent, request: Request) -> Spent:
+    def charged(self, who: str, spent: Spent, request: Request) -> Spent:
         """What is spent after the update that a request asks for; refuses one that the budget does not cover."""
         if self.updates is None:
             return spent
@@ -75,21 +94,23 @@ class Terms(NamedTuple):
         updates = before + (max(request.round - last_round, 1) if self.is_sampled else 1)
         if updates > self.updates:
             raise ValueError(
-                f"node {client}: its privacy budget is spent, so it stops; a new memory= file grants a further one, "
+                f"{who}: its privacy budget is spent, so it stops; a new memory= file grants a further one, "
                 "whose epsilon adds to it."
             )
         return Spent(updates, request.round, self.updates)
 
-    def check_request(self, client: int, rows: int, one: _works.Asked, arrays: Sequence, times: int) -> None:
+    def check_request(self, who: str, rows: int, one: _works.Asked, arrays: Sequence, times: int) -> None:
         """Refuses a request that would cost more than one update of the budget."""
+        _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
+        if size > rows:
+            raise ValueError(f"{who}: it has {rows} rows, and the run counts on {size}; give it those that it had.")
         if self.updates is None:
             return
         cure = "which its budget does not cover; use the sampler of privacy.mechanism"
         if times > 1:
-            raise ValueError(f"node {client}: the server would count its update {times} times, {cure}.")
-        _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
+            raise ValueError(f"{who}: the server would count its update {times} times, {cure}.")
         if one.work.by_example and (start != 0 or size != rows or steps > one.work.steps(np.int32(rows))):
-            raise ValueError(f"node {client}: the server asks for {steps} steps on {size} of its {rows} rows, {cure}.")
+            raise ValueError(f"{who}: the server asks for {steps} steps on {size} of its {rows} rows, {cure}.")
 
     def _noises(self) -> set[str]:
         """The places at which the mechanism adds noise, as `_works.noises` names them."""
@@ -98,6 +119,17 @@ class Terms(NamedTuple):
         if self.mechanism.work.by_example:
             return {"work"}
         return {"sum" if self.mechanism.uplink is None else "uplink"}
+
+
+def _other_batches(one: _works.Asked, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:
+    """Says how the steps of a method's DP-SGD spend more than those of a mechanism's work, if they do."""
+    if one.work.steps(np.int32(rows)) > work.steps(np.int32(rows)):
+        return "takes more local steps"
+    own, needed = (declared.values.get(_declared.WORK, {}) for declared in (one.declared, calibrated))
+    is_known = "local.sgd(batch_size)" in own
+    names = [name for name in ("local.sgd(batch_size)", "local.poisson_batches(largest_rate)") if name in needed]
+    is_likelier = any(max(own.get(name, [math.inf])) > max(needed[name]) for name in names)
+    return "has larger batches, or draws them otherwise," if is_known and is_likelier else ""
 
 
 def of(fewest: int | None, budget: Mechanism | int | None, simulated_noise: bool) -> Terms:

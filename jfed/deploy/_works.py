@@ -25,6 +25,7 @@ from jfed._training._keys import portable
 from jfed._training._summands import Static
 from jfed.algorithms._builder._down import delivered
 from jfed.core import Algorithm, ClientWork, Cohort, Drawn, Shared, Summation, Tree
+from jfed.deploy import _declared
 from jfed.models.parts import frozen_paths
 from jfed.privacy import _former
 from jfed.tree import described
@@ -38,10 +39,10 @@ KEPT = ("uplink", "memory")
 MASKED = "+"
 """Begins the name of a work whose answers are added under masks."""
 
-_SHAPES, _VERSIONS, _SETTINGS = 6, 4, 6
+SHAPES, _VERSIONS, SETTINGS = 6, 4, 6
 """Characters of a work's name that tell shapes, versions and settings apart."""
 
-_NOISE = {True: "y", False: "n"}
+NOISE = {True: "y", False: "n"}
 """The first character for versions says whether clients add noise; version 0.6 has a hexadecimal digit there."""
 
 _LAYERS = 3
@@ -60,6 +61,7 @@ class Asked(NamedTuple):
     reply: Tree
     name: str  # tells works of different shapes or settings apart, alike in every process
     frozen: _frozen.Frozen = _frozen.Frozen([], [])
+    declared: _declared.Declared = _declared.Declared()  # noqa: RUF009
 
 
 class Summand(NamedTuple):
@@ -107,9 +109,10 @@ def built(
     works, remembered, memory = dict[str, Asked](), dict[str, Tree](), list[np.ndarray]()
 
     def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
+        declared = declared_by(work)
         work, shared, cohort = delivered(work, shared, cohort)
-        one = asked(work, shared, cohort)
-        if one.name[:_SHAPES] in [name[:_SHAPES] for name in works]:
+        one = asked(work, shared, cohort)._replace(declared=declared)
+        if one.name[:SHAPES] in [name[:SHAPES] for name in works]:
             raise ValueError("Node(make): the method has two kinds of work of the same shapes, which nodes confuse.")
         works[one.name] = one
         results = jax.eval_shape(functools.partial(clients.vectorised(), work), shared, cohort)
@@ -175,8 +178,8 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     program, is_example = _first_step(work, shared, client)
     frozen = _frozen.of(program, is_example, frozen_paths())
     versions = jax.__version__, jax.default_backend(), _LAYERS  # others may compute the same by other operations
-    noise = _NOISE[bool(noises(work, client))]
-    name = _digest(kinds, _SHAPES) + noise + _digest(versions, _VERSIONS - 1) + _digest(summary(program), _SETTINGS)
+    noise = NOISE[bool(noises(work, client))]
+    name = _digest(kinds, SHAPES) + noise + _digest(versions, _VERSIONS - 1) + _digest(summary(program), SETTINGS)
     if is_masked(clients):
         name = MASKED + name[1:]
         if any(x.dtype != jnp.uint32 for x in jax.tree.leaves(reply.codes)):
@@ -184,43 +187,14 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 
 
+def declared_by(work: ClientWork) -> _declared.Declared:
+    """The values of the method whose round has given this work to a client map."""
+    nodes = _marks.of(work.finish).nodes
+    return _declared.of(None if nodes is None else nodes.made)
+
+
 def _digest(part: Any, length: int) -> str:
     return hashlib.sha256(repr(part).encode()).hexdigest()[:length]
-
-
-def own_name(works: dict[str, Asked], work: str, client: int) -> str:
-    """A node's name of a server's work, which differs if they have other versions or kinds of device."""
-    if work in works:
-        return work
-    for name in works:
-        if name[:_SHAPES] == work[:_SHAPES]:
-            _check_noise(client, own=name[_SHAPES], of_server=work[_SHAPES : _SHAPES + 1])
-            if name[_SHAPES + 1 : -_SETTINGS] != work[_SHAPES + 1 : -_SETTINGS]:
-                _say_unchecked(client, work)
-                return name
-            raise ValueError(
-                f"node {client}: the server has other settings, such as another learning rate or batch size; "
-                "build the same on both sides."
-            )
-    if work.startswith(MASKED) != any(name.startswith(MASKED) for name in works):
-        who = "the server" if work.startswith(MASKED) else "this node"
-        raise ValueError(f"node {client}: only {who} has a secure sum; give the same summed_as on both sides.")
-    raise ValueError(
-        f"node {client}: the server runs a method, model or kind of data of other shapes; build the same on both sides."
-    )
-
-
-def _check_noise(client: int, *, own: str, of_server: str) -> None:
-    """Refuses a node without the noise that its server counts on, whatever their versions and devices are."""
-    if of_server == _NOISE[True] and own != of_server:
-        raise ValueError(f"node {client}: only the server has noise at the clients; build the same on both sides.")
-
-
-@functools.cache
-def _say_unchecked(client: int, work: str) -> None:
-    """Says once for each work that only its shapes were compared."""
-    reason = "the server has another version of jfed or JAX, or another kind of device"
-    messages.note(f"node {client}: {reason}, so settings such as the learning rate are not compared")
 
 
 def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[ClosedJaxpr, list[bool]]:

@@ -33,13 +33,13 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine
+from jfed import _machine, messages
 from jfed._storage import _files
 from jfed.deploy import _works, processes
 from jfed.deploy.node import Node, Request, tell
 
 _MEMORY = "jfed memory"
-_SETTINGS = ("work", "number", "used", "frozen")  # of a request; servers of earlier versions lack the last
+_SETTINGS = ("work", "number", "used", "frozen", "offer")  # of a request; earlier versions lack the last two
 _AWAY = (3, 4, 5, 8)
 """Flower's codes of errors for a request or reply that expired, a node that is offline, and an app that was killed."""
 
@@ -67,8 +67,8 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
                 "flower.client_app: Flower starts a new process for each message, which loses the keys of a secure "
                 "sum; use deploy.listen and deploy.run_node."
             )
-        if memory is None and isinstance(node, Node):
-            node._terms.check_without_file("flower.client_app")
+        if memory is None:
+            processes.check_without_file(node, "flower.client_app")
         file = None if memory is None else _files.located(memory) / f"{node.client}.memory"
         if file is not None:
             processes.remember(node, file)
@@ -76,7 +76,7 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
             node.memory = _listed(context.state[_MEMORY])
         settings = message.content["request"]
         given = {name: settings[name] for name in _SETTINGS if name in settings}
-        sent = node.answer(Request(arrays=_listed(message.content["arrays"]), **given))
+        sent = node.answer(Request("", _listed(message.content["arrays"]), 0, 0)._replace(**given))
         if file is None:
             context.state[_MEMORY] = _record(flwr, node.memory)
         else:
@@ -170,7 +170,10 @@ class FlowerNodes:
         if not self._answering and (refusals := [failed[node] for node in ids.values() if node in failed]):
             raise ValueError(f"no node could answer; the first said: {refusals[0]}")
         for node, reason in failed.items():
-            tell(f"{'a new node' if node in new else f'node {self.clients[node]}'} failed: {reason}")
+            what = f"{'a new node' if node in new else f'node {self.clients[node]}'} failed: {reason}"
+            tell(what)
+            if node not in new:
+                messages.warn(messages.DoubtfulTraining, what)
         return answers
 
     def _new(self, timeout: float) -> set[int]:
@@ -186,11 +189,11 @@ class FlowerNodes:
         self, contents: Mapping[int, tuple[str, dict]], timeout: float
     ) -> tuple[dict[int, Any], dict[int, str]]:
         """The contents of replies, and the reasons of apps that failed, by node; nodes that are away have neither."""
-        messages = [
+        sent = [
             self._flwr.Message(self._flwr.RecordDict(content), dst_node_id=node, message_type=kind, ttl=timeout)
             for node, (kind, content) in contents.items()
         ]
-        replies = list(self._grid.send_and_receive(messages, timeout=timeout)) if messages else []
+        replies = list(self._grid.send_and_receive(sent, timeout=timeout)) if sent else []
         good = {reply.metadata.src_node_id: reply.content for reply in replies if not reply.has_error()}
         errors = {reply.metadata.src_node_id: reply.error for reply in replies if reply.has_error()}
         return good, {node: error.reason for node, error in errors.items() if error.code not in _AWAY}

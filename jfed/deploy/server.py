@@ -1,8 +1,7 @@
 """The client map of a server whose clients are on machines of their own."""
 
-import functools
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, Protocol
 
 import jax
@@ -11,14 +10,16 @@ import numpy as np
 
 from jfed import _marks, _tangents, _validate, messages, tree
 from jfed._cpu import _cores
-from jfed._training import _secrets
+from jfed._training import _columns, _secrets
 from jfed.algorithms._builder._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
 from jfed.deploy import _works
-from jfed.deploy._request import bounded, misfit, most_bytes
-from jfed.deploy._secure_sum import Ask, SecureSum
-from jfed.deploy.node import PER_ROUND, Asked, Make, Node, Request, asked, flat, own, restored, tell, travelling
+from jfed.deploy._asking import Asker
+from jfed.deploy._secure_sum import SecureSum
+from jfed.deploy._session import Session
+from jfed.deploy.node import Asked, Make, Node, Request, asked, flat, own, restored, travelling
 
+_ALIGNMENT = 64  # bytes, of XLA's arrays on a CPU
 _NO_DERIVATIVE = (
     "deploy.over: nodes send no derivatives; to differentiate the rounds, simulate them without client_map."
 )
@@ -27,10 +28,12 @@ _NO_DERIVATIVE = (
 class Nodes(Protocol):
     """Carries requests to nodes and their answers back: all that a transport has to do.
 
-    A `Request` unpacks into `work, arrays, number, used`. A transport must also deliver its attribute `frozen`, as
-    pickle and `Request(*request, request.frozen)` do, or the frozen model is not compared. If one side runs a version
-    of jfed without this field, only shapes are compared for a PEFT module, and neither its frozen model nor the
-    settings.
+    A `Request` unpacks into `work, arrays, number, used`. A transport must also deliver its attributes `frozen` and
+    `offer`, as pickle and `Request(*request, request.frozen)._replace(offer=request.offer)` do. Without the first, the
+    frozen model is not compared. Without the second, nodes compare no columns and no amounts of noise, compare other
+    settings only with a server of their own versions and device, and report no warnings.
+
+    If a transport has `names`, a list for the clients 0, 1, ..., messages use these.
     """
 
     def rows(self) -> Mapping[int, int]:
@@ -53,7 +56,12 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
     stderr. It is False in the metric `"answered"`, [C], and its steps do not count. `"traffic"` has the uploads that
-    the server asked for; `experiment.record` counts those that arrived.
+    the server asked for; `experiment.record` counts those that arrived. A node that has cost the timeout twice in a
+    row is asked only every few rounds, until it answers.
+
+    A round without answers, or with too few for its secure sum, does not count: the server asks the missing nodes
+    again, for up to `timeout` seconds, and then raises a `ValueError`. If other nodes than those sampled may still
+    train, it warns instead, and leaves the round out. The warnings of nodes are raised at the server too.
 
     Run the method by `jfed.run`, `experiment.record` or `method.round`, with the server on a CPU. On an accelerator,
     and in a function that you compile yourself, the nodes are called from within the program, where those of `here`
@@ -82,13 +90,15 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
     """
     _validate.positive("over", "timeout", timeout, "600 seconds is the default")
     _validate.flags("over", simulated_noise=simulated_noise)
-    requests_so_far = _Requests()
+    ask = Asker(nodes, timeout)
+    session = Session(ask.begin)
 
     def map_fn(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
         held = max(map(len, jax.tree.leaves(shared.examples)), default=0)  # rows at the server, as in a simulation
         sizes = dict(nodes.rows()) if held and hasattr(nodes, "rows") else {}  # a wrapper may only pass on `exchange`
         row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
         at_server = shared._replace(examples=row)  # to trace the work by
+        declared, traced_columns = _works.declared_by(work), _columns.of(_validate.EXAMPLES.get())
         work, shared, clients = delivered(work, at_server, clients)
         one = asked(work, shared, clients)
         frozen = one.frozen.text  # now, since `exchange` may be called where it cannot use JAX
@@ -97,24 +107,27 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
         replies = SecureSum(one, clients) if _works.is_masked(clients) else _Replies(one, clients)
 
         def exchange(t: np.ndarray, *arrays: np.ndarray) -> list[np.ndarray]:
-            ids, present, *arrays_ = map(np.asarray, arrays)
+            ids, present, noise, *arrays_ = map(np.asarray, arrays)
             given, each = arrays_[: len(common)], arrays_[len(common) :]
             if held:  # the first leaves of a cohort are ids, start, size, steps and weight
                 each[1] = _start_at_nodes(sizes, held, *each[:3])
             slots = {int(i): slot for slot, i in enumerate(ids) if present[slot]}
             if isinstance(replies, SecureSum):
                 _check_repeats(ids[present], weights=each[4][present])
-            number = requests_so_far.next(int(t), one.name)
-            requests = {
-                i: Request(one.name, [*given, *(x[slot] for x in each)], number, requests_so_far.used(i), frozen)
-                for i, slot in slots.items()
-            }
-            ask = functools.partial(_answers, nodes, timeout)
+            number, examples = session.next(int(t), one.name), _validate.EXAMPLES.get()
+            columns = (traced_columns if examples is None else _columns.of(examples)) or ask.columns
+            requests = {}
+            for i, slot in slots.items():
+                offer = session.offer(i)._replace(parts=declared.parts, values=declared.values, columns=columns)
+                offer = offer._replace(noise=float(noise[slot]), size=int(each[2][slot]))
+                request = Request(one.name, [*given, *(x[slot] for x in each)], number, session.used(i), frozen)
+                requests[i] = request._replace(offer=offer.text())
             counted, results = replies.collect(ask, requests, np.where(present, ids, -1))
-            requests_so_far.counted.update(dict.fromkeys(counted, number))
+            session.counted.update(dict.fromkeys(counted, number))
             return results
 
-        inputs = [shared.round, clients.ids, present, *common, *rows]
+        noise = jax.vmap(lambda size: jnp.asarray(declared.noise_at(size), jnp.float32))(clients.size)
+        inputs = [shared.round, clients.ids, present, noise, *common, *rows]
         inputs = _of_one_run(_tangents.refused(inputs, _NO_DERIVATIVE))
         results = _cores.on_host(exchange, replies.shapes, *inputs)
         if simulated_noise or not getattr(_works.summation_of(clients), "apart", 0):
@@ -124,7 +137,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
         kept, added = replies.mapped(at_server, clients, results)
         return kept | {"secret": secret}, added
 
-    return _marks.add(map_fn, nodes=_marks.Nodes(secret=None if simulated_noise else _secret))
+    return _marks.add(map_fn, nodes=_marks.Nodes(secret=None if simulated_noise else _secret, session=session))
 
 
 def _check_repeats(ids: np.ndarray, weights: np.ndarray) -> None:
@@ -148,35 +161,59 @@ class _Replies:
 
     def __init__(self, one: Asked, clients: Cohort):
         count, self._work, self._like = len(clients.ids), one.work, _works.arrays_of(one.reply)
-        self._stacked = jax.tree.map(lambda x: jax.ShapeDtypeStruct((count, *x.shape), x.dtype), one.reply)
-        self.shapes = [jax.ShapeDtypeStruct((count,), bool), *_works.arrays_of(self._stacked)]
+        self._reply, stacked = one.reply, [jax.ShapeDtypeStruct((count, *x.shape), x.dtype) for x in self._like]
+        self.shapes = [jax.ShapeDtypeStruct((count,), bool), *stacked]
 
-    def collect(self, ask: Ask, requests: Mapping[int, Request], ids: np.ndarray) -> tuple[list[int], list]:
+    def collect(self, ask: Asker, requests: Mapping[int, Request], ids: np.ndarray) -> tuple[list[int], list]:
         """Asks the nodes of the slots `ids`; returns those that count, and arrays of `shapes`."""
-        answers = ask(requests, self._like)
-        answered = np.isin(ids, list(answers))
-        replies = [np.zeros(x.shape, x.dtype) for x in self.shapes[1:]]
-        for slot in np.flatnonzero(answered):
-            for reply, array in zip(replies, answers[int(ids[slot])], strict=True):
-                reply[slot] = array
-        return list(answers), [answered, *replies]
+        answers = ask.until(requests, self._like, lambda answers: 1)
+        counted, replies = list(answers), list(map(_untouched_zeros, self.shapes[1:]))
+        for client in counted:
+            for reply, array in zip(replies, answers.pop(client), strict=True):  # so that none is held twice
+                reply[ids == client] = array
+        return counted, [np.isin(ids, counted), *replies]
 
     def mapped(self, shared: Shared, clients: Cohort, results: list[jax.Array]) -> tuple[Tree, Tree]:
         """What a client map returns, from these arrays."""
         work, (answered, *replies) = self._work, results
-        received = restored(replies, self._stacked)
-        if work.receive is None:
-            kept, added = received
-        else:
-            weighted = clients._replace(weight=jnp.where(answered, clients.weight, 0.0))
-            kept, added = jax.vmap(work.receive, in_axes=(None, 0, 0))(shared, weighted, received)
+        weighted = clients._replace(weight=jnp.where(answered, clients.weight, 0.0))
+
+        def read(client: Cohort, has_answered: jax.Array, arrays: list[jax.Array]) -> tuple[Tree, Tree]:
+            reply = restored(arrays, self._reply)
+            kept, added = reply if work.receive is None else work.receive(shared, client, reply)
+            return kept, tree.select(has_answered, added, jax.tree.map(jnp.zeros_like, added))
+
+        kept, added = _summed(read, weighted, answered, replies)
         if isinstance(kept, dict) and "remembered" in kept:  # the work of `federated`
             kept = kept | {"answered": answered}
             if work.receive is None:
                 before = {name: clients.state[name] for name in kept["remembered"]}
                 kept["remembered"] = tree.select(answered, kept["remembered"], before)
-        added = tree.select(answered, added, jax.tree.map(jnp.zeros_like, added))
-        return kept, tree.total(added)
+        return kept, added
+
+
+def _untouched_zeros(like: jax.ShapeDtypeStruct) -> np.ndarray:
+    """Zeros that take memory only once they are written, and that JAX takes without a copy, since they are aligned."""
+    size = like.size * like.dtype.itemsize
+    memory = np.zeros(size + _ALIGNMENT, np.uint8)
+    first = -memory.ctypes.data % _ALIGNMENT
+    return memory[first : first + size].view(like.dtype).reshape(like.shape)
+
+
+def _summed(read: Callable[..., tuple[Tree, Tree]], *slots: Tree) -> tuple[Tree, Tree]:
+    """Stacks what `read` keeps of each slot and sums what it adds, one slot at a time, which saves memory."""
+    _, added = jax.eval_shape(lambda: read(*tree.take(slots, jnp.int32(0))))
+
+    def add(total: Tree, slot: tuple) -> tuple[Tree, Tree]:
+        kept, own = read(*slot)
+        return jax.tree.map(jnp.add, total, own), kept
+
+    def zeros(x: jax.ShapeDtypeStruct) -> jax.Array:
+        is_float = jnp.issubdtype(x.dtype, jnp.floating)
+        return jnp.zeros(x.shape, jnp.promote_types(x.dtype, jnp.float32) if is_float else x.dtype)
+
+    total, kept = jax.lax.scan(add, jax.tree.map(zeros, added), slots)
+    return kept, jax.tree.map(lambda x, like: x.astype(like.dtype), total, added)
 
 
 @jax.custom_batching.custom_vmap
@@ -215,51 +252,12 @@ def _start_at_nodes(
     return within
 
 
-class _Requests:
-    """Numbers the requests of a run, and remembers whose answers counted."""
-
-    def __init__(self) -> None:
-        self.counted: dict[int, int] = {}  # number of the last request that did, for each client
-        self._round, self._works = -1, list[str]()  # the last round, and the works that were asked for in it
-        self._none = 0  # sent to a client if none of its answers has counted
-
-    def next(self, t: int, work: str) -> int:
-        """The number of a request for this work in round t."""
-        first = self._round < 0 or t < self._round or (t == self._round and work in self._works)
-        self._works = [] if first or t != self._round else self._works
-        number = t * PER_ROUND + len(self._works) + 1
-        if first:  # of a run, or since it was resumed
-            self.counted.clear()
-            self._none = -number if t else 0
-        self._round = t
-        self._works.append(work)
-        return number
-
-    def used(self, client: int) -> int:
-        """The last answer of a client that counted, as reported to its node."""
-        return self.counted.get(client, self._none)
-
-
-def _answers(
-    nodes: Nodes, timeout: float, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]
-) -> dict[int, Sequence[np.ndarray]]:
-    """The answers whose arrays have the shapes of `like`; names the nodes of others on stderr."""
-    good, limit = {}, most_bytes(like)
-    for client, answer in nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, timeout).items():
-        if not (flaw := misfit(answer, like)):
-            good[client] = answer
-        elif len(answer):  # a node leaves a secure sum by an answer without arrays
-            tell(f"node {client} answered with {flaw}")
-    if silent := sorted(requests.keys() - good.keys()):
-        tell(f"no answer from {_listed(silent)}; the round goes on without")
-    return good
-
-
 def population(nodes: Nodes, examples: Tree) -> Population:
     """The population of some nodes, for samplers: their sizes, without their examples.
 
     `examples` are one row or more of any values, [1, ...], with the shapes and dtypes of the nodes' rows. The
     population has no rows, so functions that read examples at the server, such as `systems.losses_of`, refuse it.
+    If they are the `examples` of `data.read_table`, nodes whose tables have other columns or classes are refused.
     """
     rows = nodes.rows()
     if not rows:
@@ -267,6 +265,7 @@ def population(nodes: Nodes, examples: Tree) -> Population:
     size = np.zeros(max(rows) + 1, np.int32)
     size[list(rows)] = list(rows.values())
     none = jax.tree.map(lambda x: jnp.zeros((0, *np.shape(x)[1:]), jnp.asarray(x).dtype), examples)
+    _columns.tie(none, _columns.of(examples))
     return Population(none, jnp.zeros(size.shape, jnp.int32), jnp.asarray(size))
 
 
@@ -308,9 +307,3 @@ class Here:
         """Asks one node after another; clients without a node do not answer."""
         del timeout
         return {client: self._nodes[client].answer(one) for client, one in requests.items() if client in self._nodes}
-
-
-def _listed(clients: Sequence[int]) -> str:
-    shown = ", ".join(map(str, clients[:10]))
-    more = f" and {len(clients) - 10} others" if len(clients) > 10 else ""
-    return f"node {shown}" if len(clients) == 1 else f"nodes {shown}{more}"

@@ -19,6 +19,7 @@ from jfed.data import Source
 from jfed.data._checks import owned_rows
 from jfed.experiment.throughput import Throughput
 from jfed.experiment.training import _beginning
+from jfed.experiment.training._deployment import Deployment
 from jfed.experiment.training._divergence import Divergence
 from jfed.experiment.training._saver import Saver
 from jfed.experiment.training._spending import Spending
@@ -73,6 +74,9 @@ def record(
     Checkpoints are written while the next rounds train: one for the first row, one for the last row, and between them
     one about every ten seconds, or every `save_every` rounds. A run that is interrupted, or left before its end, saves
     its last row. Several processes write together; they save nothing more if one of them is interrupted.
+
+    A run with nodes, by `deploy.over`, saves each row before the next round begins, unless `save_every` is given, and
+    also saves its last round if it ends in an error. It resumes with all its nodes, also if some are down.
 
     If a client is dropped or the model is not finite, a note or a warning says where the first NaN arose. For a small
     model, that repeats the rounds of the last two rows.
@@ -185,11 +189,19 @@ def record(
         _doubts.keep(run.folder, messages.doubts_of((population, params)))
     if _processes.by_first("defaults", lambda: has_former_defaults(run.folder)):
         algorithm = _former.continued(algorithm)
+    nodes = Deployment(run, algorithm)
+    population = nodes.with_all_clients(population)
     spending = Spending(algorithm, sampler, population, params)
     counts: dict[str, Any] = {"ledger": ledger.empty(population.size.shape[0]), **spending.saved}
+    counts |= nodes.like(population)
     with _doubts.kept(run.folder, writer=run.writer):
         within = streaming.within_round if isinstance(streaming, Stepwise) else None
         start, state, counts, between = _beginning.begun(run, algorithm, params, key, counts, client_state, within)
+        population = nodes.resumed(population, counts.pop("nodes", None))
+    if nodes.has_nodes:
+        spending = Spending(algorithm, sampler, population, params)  # with the sizes of nodes that are down
+        if every > 1 or (save_every or 1) > 1:
+            donate = False  # a round that fails must leave the state of the one before
     sent, spending.saved = counts.pop("ledger"), counts
     if sent_once is not None and not (start or between):
         sent = ledger.add(sent, sent_once)
@@ -217,6 +229,8 @@ def record(
     options: dict[str, Any] = {"rounds": rounds, "start": start, "every": every, "donate": donate}
     on_device = ahead.iterate if isinstance(ahead, Together) else iterate
     runs: Any = functools.partial(stream if isinstance(population, Source) else on_device, algorithm)
+    if nodes.has_nodes:
+        runs = functools.partial(nodes.moments, runs)
     write_log = None
     if isinstance(streaming, Stepwise):
         place = Place(between["round"], between["call"], between["loss"]) if between else Place(start)
@@ -233,7 +247,7 @@ def record(
         _choices.record(run.folder, choices, spread, seeds=side_by_side)
     with _sizes.using(spread):
         moments = _choices.throughout(choices, runs(sampler, population, state, key, **options))
-    moments = Ahead(moments) if ahead and not isinstance(ahead, Together) else moments
+    moments = Ahead(moments) if ahead and not (isinstance(ahead, Together) or nodes.has_nodes) else moments
     model = shown_of(state) if ahead else None
     divergence = Divergence(algorithm, sampler, population, key)
     divergence.keep(start, state, params, donated=donate)
@@ -241,11 +255,14 @@ def record(
     began, counted = time.monotonic() - (between or row)["seconds"], start
     bar = report.progress(rounds, description or "", start=start, writer=run.writer and description is not None)
     doubts = _doubts.kept(run.folder, writer=run.writer)
+    saving: dict[str, Any] = {"donated": donate, "saves_first": save_first, "before_saving": write_log}
+    if nodes.has_nodes:
+        save_every, saving["after_saving"] = save_every or 1, nodes.is_saved
     with (
         contextlib.closing(moments) if isinstance(moments, Ahead) else contextlib.nullcontext(),
         doubts as paused,
         _named_lost_process(run),
-        Saver(run.checkpoints, save_every, donated=donate, saves_first=save_first, before_saving=write_log) as saver,
+        Saver(run.checkpoints, save_every, **saving) as saver,
         bar as advance,
     ):
 
@@ -299,7 +316,7 @@ def record(
             if moment.round == rounds and run.writer:
                 ledger.write(sent, run.folder)
                 spending.write(run.folder, rounds)
-            now = {"state": moment.state, "key": key, "ledger": sent} | spending.saved
+            now = {"state": moment.state, "key": key, "ledger": sent} | spending.saved | nodes.to_save()
             saver.show(moment.round, now, must=save_last and moment.round == rounds)
             shown: dict[str, Any] = {name: row[name] for name in ("loss", "accuracy", *NAMED) if name in row}
             shown |= {"dropped": row["dropped"]} if row.get("dropped") else {}

@@ -33,6 +33,7 @@ class Private(NamedTuple):
     plain: Gradient  # with all changes so far, but without clipping and noise
     add_noise: Change  # clips the gradient of each example, and adds noise to their sum
     batch_size: int
+    noise: float | Callable[[jax.Array], jax.Array]  # the multiplier, or a function of a client's size
 
 
 class _Use(NamedTuple):

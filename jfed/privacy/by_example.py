@@ -147,7 +147,7 @@ def private_examples(
             noisy = with_noise(jax.tree.map(jnp.add, summed, drawn), "examples", noise)
             return Sums(noisy, loss, jnp.full_like(total.examples, batch_size))
 
-        return _remade.noted(gradient_fn, _remade.Private(gradient, change, batch_size))
+        return _remade.noted(gradient_fn, _remade.Private(gradient, change, batch_size, noise))
 
     return _guarded(work.remake, lambda gradient, optimizer: (change(gradient), _without_loss(optimizer)))
 

@@ -9,6 +9,7 @@ client, B batch size.
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -210,14 +211,17 @@ def _local(clip: float | _norms.ByNoise, noise: float) -> optax.GradientTransfor
     """`local_gaussian`, whose default norm depends on the size of an update. Votes would drown in its noise."""
     if not isinstance(clip, _norms.ByNoise):
         return users.local_gaussian(clip=clip, noise=noise)
-
-    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> tuple[Tree, Tree]:
-        norm: Any = LOCAL_NORM
-        if not _former.applies.value:
-            norm = jnp.minimum(clip.bearable(optax.tree.size(updates)), norm)
-        return users.local_gaussian(clip=norm, noise=noise).update(updates, state, params, **extra)
-
+    update_fn = functools.partial(_with_default_norm, clip, noise)
     return optax.GradientTransformationExtraArgs(lambda params: OwnNoise(), update_fn)
+
+
+def _with_default_norm(
+    clip: _norms.ByNoise, noise: float, /, updates: Tree, state: Tree, params: Tree = None, **extra: Any
+) -> tuple[Tree, Tree]:
+    norm: Any = LOCAL_NORM
+    if not _former.applies.value:
+        norm = jnp.minimum(clip.bearable(optax.tree.size(updates)), norm)
+    return users.local_gaussian(clip=norm, noise=noise).update(updates, state, params, **extra)
 
 
 def _sampled(budget: Budget, work: ClientWork, run: Run) -> Calibrated:

@@ -60,8 +60,7 @@ def serve(folder, port, rounds):
     with deploy.listen(("127.0.0.1", port), authkey=AUTHKEY, nodes=3) as nodes:
         method = make(client_map=deploy.over(Noted(nodes, folder / "answers.jsonl")))
         sizes = deploy.population(nodes, ROWS[0])
-        options = {"rounds": rounds, "save_every": 1}
-        for _, params in experiment.record(opened, method, SAMPLER, sizes, PARAMS, KEY, **options):
+        for _, params in experiment.record(opened, method, SAMPLER, sizes, PARAMS, KEY, rounds=rounds):
             time.sleep(0 if (folder / "spared").exists() else PAUSE)
     np.savez(folder / "model.npz", **params)
 

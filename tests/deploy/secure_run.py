@@ -68,7 +68,7 @@ def serve():
         given = make(client_map=deploy.over(watched)), sampler, sizes, linear.PARAMS, linear.KEY
         for name in runs:
             opened = report.open_run(folder / name, {}, resume=True)
-            *_, (_, model) = experiment.record(opened, *given, rounds=rounds, save_every=1)
+            *_, (_, model) = experiment.record(opened, *given, rounds=rounds)
             np.save(folder / f"{name}.npy", model)
 
 

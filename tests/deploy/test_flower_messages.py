@@ -156,9 +156,9 @@ def test_an_app_that_fails_is_named_and_ends_the_run_if_no_other_node_has_answer
     one.answer = refuse
     found = deploy.flower.nodes(grid := Loop(lambda client: one if client == 1 else node_of(client), (0, 1, 3)))
     assert "a new node failed: no rows here" in capfd.readouterr().err
-    assert answers(found, 0, 1) == {0: 0}
-    assert "node 1 failed: build the same on both sides" in capfd.readouterr().err
-    assert answers(found, 1) == {}
+    with pytest.warns(UserWarning, match="node 1 failed: build the same on both sides"):
+        assert answers(found, 0, 1) == {0: 0}
+        assert answers(found, 1) == {}
     with pytest.raises(ValueError, match="build the same on both sides"):
         answers(deploy.flower.FlowerNodes(grid, {1: 101}, {1: 1}), 1)
     assert grid.sent == [(101, "train")]  # the node without rows is not asked again

@@ -61,19 +61,19 @@ def test_memory_moves_on_only_if_the_answer_was_used_and_goes_back_with_the_serv
     nodes = deploy.here(make, problem.PARAMS, problem.POPULATION)
 
     class Breaks:
-        """Gives the answers of the second round other shapes."""
+        """Gives two answers of the second round other shapes."""
 
         rows, calls = nodes.rows, 0
 
         def exchange(self, requests, timeout):
             self.calls += 1
             answers = nodes.exchange(requests, timeout)
-            return {i: [x[..., None] for x in one] for i, one in answers.items()} if self.calls == 2 else answers
+            return answers | {i: [x[..., None] for x in answers[i]] for i in (3, 5) if self.calls == 2}
 
     method, others = make(deploy.over(Breaks())), make(vectorised())
     state, expected = method.init(problem.PARAMS), others.init(problem.PARAMS)
     cohort = problem.cohort_of([3, 0, 5], methods.WORK)
-    absent = cohort._replace(weight=0 * cohort.weight, steps=0 * cohort.steps)
+    absent = cohort._replace(weight=(cohort.ids == 0) * cohort.weight, steps=(cohort.ids == 0) * cohort.steps)
     states = [state]
     for t in range(4):
         key = jax.random.fold_in(methods.KEY, t)
@@ -81,7 +81,7 @@ def test_memory_moves_on_only_if_the_answer_was_used_and_goes_back_with_the_serv
         expected, _ = others.round(expected, absent if t == 1 else cohort, key)
     problem.close(method.params(states[-1]), others.params(expected), 1e-6)
     said = capfd.readouterr().err
-    assert "node 3 answered with an array of shape" in said and "no answer from nodes 0, 3, 5" in said
+    assert "node 3 answered with an array of shape" in said and "no answer from nodes 3, 5" in said
 
     state = states[2]  # as a server that resumes from an earlier checkpoint
     for t in (2, 3):
@@ -109,7 +109,7 @@ def test_memory_starts_anew_with_a_run_and_goes_on_with_a_resumed_one():
         problem.close(method.params(found), others.params(whole), 1e-5)
 
 
-def test_a_node_says_so_if_the_server_resumes_before_its_oldest_memory(capfd):
+def test_a_node_refuses_if_the_server_resumes_before_its_oldest_memory():
     work = local.sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=1)
     make, clients = functools.partial(algorithms.scaffold, work, num_clients=1), data.population(np.ones(1, "f"), [1])
     method = make(client_map=deploy.over(deploy.here(make, 0.0, clients)))
@@ -118,9 +118,8 @@ def test_a_node_says_so_if_the_server_resumes_before_its_oldest_memory(capfd):
     for _ in range(5):
         states.append(jax.block_until_ready(method.round(states[-1], cohort, methods.KEY)[0]))
     jax.block_until_ready(method.round(states[2], cohort, methods.KEY))
-    assert "memory" not in capfd.readouterr().err
-    jax.block_until_ready(method.round(states[1], cohort, methods.KEY))
-    assert "node 0: its memory does not reach back to round 1," in capfd.readouterr().err
+    with pytest.raises(ValueError, match="node 0: its memory lacks its client state after round 1,"):
+        jax.block_until_ready(method.round(states[1], cohort, methods.KEY))
 
 
 def test_a_node_whose_layers_have_other_operations_trains(monkeypatch):
@@ -167,15 +166,18 @@ def test_noise_on_one_side_between_other_versions_is_refused_only_if_the_node_la
 
 @pytest.mark.parametrize("clock", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_silent_nodes_are_asked_once_and_add_no_steps_or_uploads(clock, tmp_path):
-    asked = []
-    nodes = types.SimpleNamespace(exchange=lambda requests, timeout: asked.append(sorted(requests)) or {})
-    work = local.gradient(lambda w, x, key: w * x)
-    method = algorithms.fedsgd(work, learning_rate=0.1, client_map=deploy.over(nodes))
+    asked, work = [], local.gradient(lambda w, x, key: w * x)
+    make = functools.partial(algorithms.fedsgd, work, learning_rate=0.1)
+    first = deploy.Here([deploy.Node(make, np.float32(0), np.ones(1, np.float32), client=0)])
+    nodes = types.SimpleNamespace(
+        exchange=lambda given, timeout: asked.append(sorted(given)) or first.exchange(given, 1)
+    )
+    method = make(client_map=deploy.over(nodes))
     if clock:
         method = systems.clocked(method, systems.devices(up=1.0), batch_size=1)
     given = sampling.full(steps=work.steps), data.population(np.ones(2, np.float32), [1, 1]), np.float32(0), methods.KEY
     ((row, _),) = experiment.record(report.open_run(tmp_path / "run", {}), method, *given, rounds=1)
-    assert (asked, row["steps"], row["bytes_up"], row["bytes_down"]) == ([[0, 1]], 0, 0, 8)
+    assert (asked, row["steps"], row["bytes_up"], row["bytes_down"]) == ([[0, 1]], 1, 4, 8)
 
 
 def test_several_runs_at_once_are_refused():

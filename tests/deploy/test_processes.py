@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jfed import core, data, deploy
+from jfed import core, data, deploy, messages
 from jfed._distributed import _transport
-from jfed.deploy import _terms
+from jfed.deploy import _memory, _terms
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE))
@@ -118,10 +118,12 @@ class Counts(deploy.Node):
 
     def __init__(self, may_answer):
         self.client, self.rows, self._first, self._may_answer = 0, 1, [np.array(0)], may_answer
-        self._memories, self._terms, self._spent = [(0, self._first)], _terms.Terms(), _terms.Spent()
+        self._memory, self._terms = _memory.Memory([(0, self._first)]), _terms.Terms()
+        self._remembered, self._doubts = (), []
 
-    def _work_for(self, request, size):
-        return deploy.node.Asked(None, request.arrays, core.Cohort(*[()] * 5), (), request.work)
+    def _work_for(self, request, offer, size):
+        work, client = core.ClientWork(*[None] * 4), core.Cohort(*request.arrays[1:])
+        return deploy.node.Asked(work, request.arrays[:1], client, (), request.work)
 
     def _computed(self, work, size, arrays, memory):
         self._may_answer.wait(30)
@@ -132,8 +134,9 @@ class Counts(deploy.Node):
 def test_a_late_answer_is_forgotten_even_if_the_server_dies_before_its_next_request(answered, tmp_path):
     (port,), may_answer, file = nodes.free_ports(1), threading.Event(), tmp_path / "memory"
     node = beside(deploy.run_node, Counts(may_answer), ("127.0.0.1", port), authkey=nodes.AUTHKEY, memory=file)
+    request = asked(1, 0)._replace(arrays=[np.int32(1)] * 6)
     with pytest.raises(SystemExit), listening(1, port) as others:
-        assert others.exchange({0: asked(1, 0)}, 0.01) == {}
+        assert others.exchange({0: request}, 0.01) == {}
         if answered:
             may_answer.set()
             assert others._members.lines[0].poll(30)
@@ -141,7 +144,7 @@ def test_a_late_answer_is_forgotten_even_if_the_server_dies_before_its_next_requ
     may_answer.set()
     with listening(1, port) as others:
         assert _transport.unpacked(file.read_bytes())[0].tolist() == [0]
-        assert others.exchange({0: asked(65, 0)._replace(used=-65)}, 30) == {0: [1]}
+        assert others.exchange({0: request._replace(number=65, used=-65)}, 30) == {0: [1]}
     node.join(30)
 
 
@@ -186,7 +189,8 @@ def test_a_node_that_stops_later_leaves_the_run_to_the_others(door):
     beside(deploy.run_node, Fake(0), address, authkey=nodes.AUTHKEY)
     others = appeared(there)
     others.wait_for(2, 30)
-    assert [list(others.exchange({i: asked(t + 1, 1.0)}, 30)) for t, i in enumerate((0, 1, 0))] == [[0], [], [0]]
+    with pytest.warns(messages.DoubtfulTraining, match="has left the run: its privacy budget is spent"):
+        assert [list(others.exchange({i: asked(t + 1, 1.0)}, 30)) for t, i in enumerate((0, 1, 0))] == [[0], [], [0]]
     assert ended()
 
 

@@ -97,7 +97,9 @@ def with_budget():
     """A node that may answer twice, and a request for it."""
     nodes, method = deployed("example")
     trained(method)
-    return deploy.Node(fedavg(DP_SGD), PARAMS, ROWS[0], client=0, budget=2), nodes.requests["train"][0]
+    return deploy.Node(fedavg(DP_SGD), PARAMS, ROWS[0], client=0, budget=2), nodes.requests["train"][0]._replace(
+        offer=""
+    )
 
 
 def test_a_budget_stays_spent_after_a_restart_a_late_answer_and_a_new_run(tmp_path):
@@ -122,7 +124,7 @@ def test_a_budget_stays_spent_after_a_restart_a_late_answer_and_a_new_run(tmp_pa
 
 def test_noise_for_more_rounds_renews_no_budget_and_a_new_run_pays_for_the_rounds_without_the_node():
     def charged(terms, spent, t, used=0):
-        return terms.charged(0, spent, deploy.Request("", [], 1 + t * deploy.node.PER_ROUND, used))
+        return terms.charged("node 0", spent, deploy.Request("", [], 1 + t * deploy.node.PER_ROUND, used))
 
     two_of_three = _terms.Spent(2, 1, 3)
     assert charged(_terms.Terms(updates=9), two_of_three, 0).updates == 6 + 1
@@ -180,7 +182,7 @@ def test_the_budget_of_a_mechanism_lasts_for_its_rounds_and_no_longer(kind):
     assert nodes.requests["train"]
     for client, request in nodes.requests["train"].items():
         with pytest.raises(ValueError, match="its privacy budget is spent"):
-            nodes.exchange({client: request}, 1)
+            nodes.exchange({client: request._replace(offer="")}, 1)
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ def checked_sums(folder):
     """Holds each sum and each masked update against the nodes' own codes; returns who counted in each round."""
     by_key, counted_in = dict(note for role in ALL for note in notes(folder, role)), {}
     for t, counted, sums, answers, layout in notes(folder, "server"):
-        codes = {i: by_key[public.tobytes()] for i, (_, public) in answers["train"].items()}
+        codes = {i: by_key[public.tobytes()] for i, (_, public, *_) in answers["train"].items()}
         for place, (total, bits) in enumerate(zip(sums, layout._bits, strict=False)):
             if total.dtype == np.uint32:
                 np.testing.assert_array_equal(total, sum(codes[i][place].astype(np.int64) for i in counted) % 2**bits)
@@ -82,7 +82,10 @@ def test_each_sum_is_exactly_that_of_the_nodes_that_count(run_processes, tmp_pat
     killed = run_processes(rounds=8, runs=["run"], deaths=deaths | {(6, "unmask"): ["server"]})
     assert set(killed) == {*range(7), "server"}
     counted = checked_sums(tmp_path)
-    assert counted == dict.fromkeys(range(8), ALL) | {1: ALL - {0, 1}, 2: ALL - {2}, 3: set()}
+    assert counted == dict.fromkeys(range(8), ALL) | {
+        1: ALL - {0, 1},
+        2: ALL - {2},
+    }  # the sum of round 3 was tried again
     counts = jnp.array([[client in counted[t] for client in range(8)] for t in range(8)])
 
     def sampler(population, key, t):

@@ -22,14 +22,18 @@ SECURE = privacy.secure_aggregation(fewest=3)
 @functools.cache
 def deployed(**terms):
     nodes = Watched(deploy.here(fedavg(summed_as=SECURE), PARAMS, CLIENTS, **terms))
-    return nodes, fedavg(summed_as=SECURE)(client_map=deploy.over(nodes))
+    return nodes, fedavg(summed_as=SECURE)(client_map=deploy.over(nodes, timeout=0.2))
 
 
 def check_sum(method, counted, **options):
+    if not counted:
+        with pytest.raises(ValueError, match="round 1 could not train"):
+            trained(method, **options)
+        return {"answered": []}
     model, log = trained(method, **options)
-    np.testing.assert_allclose(model, UPDATES[counted].sum(0) / max(len(counted), 1), rtol=1e-6)
-    assert (log["reports"], log["too_few"]) == (len(counted), not counted)
-    np.testing.assert_array_equal(log["loss"], 3.0 if counted else np.nan)
+    np.testing.assert_allclose(model, UPDATES[counted].mean(0), rtol=1e-6)
+    assert (log["reports"], log["too_few"]) == (len(counted), False)
+    np.testing.assert_array_equal(log["loss"], 3.0)
     return log
 
 
@@ -136,9 +140,13 @@ def test_a_node_that_is_not_finite_is_dropped_and_one_that_is_drawn_twice_counts
 def test_a_discarded_round_changes_no_memory_of_a_node_also_if_the_server_starts_again():
     make = fedavg(uplink=optax.trace(1.0), num_clients=8, summed_as=SECURE)
     nodes = Watched(deploy.here(make, PARAMS, CLIENTS))
-    nodes.reset(lambda phase, answers: {} if (phase, nodes.requests[phase][0].round) == ("unmask", 1) else answers)
     first, second = (make(client_map=deploy.over(nodes)) for _ in range(2))
-    state, _ = run.scan_rounds(first, SAMPLER, CLIENTS, first.init(PARAMS), KEY, rounds=2)
+    state, _ = run.scan_rounds(first, SAMPLER, CLIENTS, first.init(PARAMS), KEY, rounds=1)
+    nodes.reset(unmask=range(8))
+    with pytest.raises(ValueError, match="round 2 could not train, since its secure sum was discarded 3 times"):
+        run.scan_rounds(first, SAMPLER, CLIENTS, state, KEY, rounds=1)
+    nodes.reset()
+    state = state._replace(round=state.round + 1)  # as if the round had been left out
     for method in (second, first):
         after, _ = run.scan_rounds(method, SAMPLER, CLIENTS, state, KEY, rounds=1)
         np.testing.assert_allclose(after.params, (1 + 2) * UPDATES.mean(0))
@@ -149,8 +157,9 @@ def test_nodes_join_no_sum_that_would_lack_a_share_of_their_noise():
     make = fedavg(summed_as=privacy.discrete_gaussian(clip=1.0, noise=0.01, fewest=7, clients=8))
     nodes = Watched(deploy.here(make, PARAMS, CLIENTS))
     nodes.reset(train=[0, 1])
-    model, log = trained(make(client_map=deploy.over(nodes)))
-    assert list(nodes.answers) == ["train"] and log["too_few"] and not model.any()
+    with pytest.raises(ValueError, match="it needs answers from 7 of its nodes, and nodes 0, 1 gave none"):
+        trained(make(client_map=deploy.over(nodes, timeout=0.1)))
+    assert list(nodes.answers) == ["train"]
 
 
 def test_a_node_that_is_drawn_twice_with_two_weights_is_refused():

@@ -84,6 +84,51 @@ def test_a_node_with_tls_does_not_join_a_server_without(tmp_path):
         deploy.run_node(echo(1), nodes.address, authkey=KEY, tls=certificates.make(tmp_path)[0])
 
 
+@pytest.mark.parametrize("names", [None, ["bern", "oslo"]])
+def test_a_node_joins_only_as_the_client_of_its_certificate(names, tmp_path, capfd):
+    authority, own = certificates.make(tmp_path, "authority"), names or ["0", "1"]
+    server, *credentials = (certificates.make(tmp_path, name, authority=authority) for name in ("server", *own))
+    (tmp_path / "other").mkdir()
+    unsigned = certificates.make(tmp_path / "other", own[0])
+    expired = certificates.make(tmp_path / "other", own[1], days=-1, authority=authority)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = probe.getsockname()
+
+    def join(client, credential):
+        deploy.run_node(echo(client), address, authkey=KEY, timeout=10, tls=authority[0], credential=credential)
+
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(join, 0, credentials[0])
+        options = {"tls": server, "authority": authority[0], "names": names}
+        with deploy.listen(address, authkey=KEY, nodes=1, timeout=10, **options) as nodes:
+            with pytest.raises(ValueError, match=f"has the common name '{own[1]}', and not '{own[0]}'"):
+                join(0, credentials[1])
+            for client, credential in ((0, None), (0, unsigned), (1, expired)):
+                with pytest.raises(ValueError, match="needs a node's credential= to be a valid certificate"):
+                    join(client, credential)
+            assert list(nodes.rows()) == [0]
+            second = threads.submit(join, 1, credentials[1])
+            nodes.wait_for(2, 10)
+            assert list(nodes.exchange(dict.fromkeys((0, 1), deploy.Request(16 * "a", [], 1, 0)), 10)) == [0, 1]
+        first.result(), second.result()
+    assert "certificate has expired" in capfd.readouterr().err
+
+
+def test_names_say_who_is_missing_and_admit_no_further_client(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as probe, ThreadPoolExecutor() as threads:
+        address = probe.getsockname()
+        probe.close()
+        third = threads.submit(deploy.run_node, echo(2), address, authkey=KEY, timeout=10)
+        with pytest.raises(ValueError, match="start nodes bern, oslo"):
+            with deploy.listen(address, authkey=KEY, nodes=1, timeout=1, names=["bern", "oslo"]):
+                pass
+        with pytest.raises(ValueError, match="only the clients 0 to 1"):
+            third.result()
+    for options, words in (({"names": ["a", "a"]}, "a different word"), ({"authority": tmp_path}, "need TLS")):
+        with pytest.raises(ValueError, match=words), deploy.listen(address, authkey=KEY, nodes=1, **options):
+            pass
+
+
 def test_files_and_contexts_that_cannot_serve_are_refused_at_once(tmp_path):
     files, other = certificates.make(tmp_path), certificates.make(tmp_path, "other")
     of_server = {(files[0], other[1]): "its own private key", files[0]: "give two PEM files"}

@@ -5,16 +5,16 @@ from planted import Fault
 FAULTS = [
     Fault(
         "far back: a node takes a later memory in silence",
-        "jfed/deploy/node.py",
-        "all(number > last for number, _ in memories)",
-        "not memories",
-        "tests/deploy/test_methods.py",
+        "jfed/deploy/_memory.py",
+        "elif first and not states:",
+        "elif False:",
+        "tests/deploy/test_methods.py -k oldest_memory",
     ),
     Fault(
         "an answer that comes a round late counts in the next",
-        "jfed/deploy/processes.py",
-        "if line.unanswered and reply() is None:",
-        "if False:",
+        "jfed/deploy/_connections.py",
+        "if line.unanswered:  #",
+        "if False:  #",
         "tests/deploy/test_processes.py",
     ),
     Fault(
@@ -33,9 +33,9 @@ FAULTS = [
     ),
     Fault(
         "frozen model: TCP does not carry it",
-        "jfed/deploy/processes.py",
-        "elif request.frozen:",
-        "elif False:",
+        "jfed/deploy/_wire.py",
+        "OFFERED + attributes if any(texts) else 0.0",
+        "0.0",
         "tests/deploy/test_processes.py -k frozen",
     ),
     Fault(
@@ -90,8 +90,8 @@ FAULTS = [
     Fault(
         "private nodes: a restart renews the budget",
         "jfed/deploy/node.py",
-        "max(self._spent, spent)",
-        "self._spent",
+        "max(self._memory.spent, memory.spent)",
+        "self._memory.spent",
         "tests/deploy/test_secrets.py -k stays_spent",
     ),
     Fault(
@@ -124,7 +124,7 @@ FAULTS = [
     ),
     Fault(
         "private nodes: an answer of any length is read",
-        "jfed/deploy/processes.py",
+        "jfed/deploy/_connections.py",
         "line.limit = request._answer_bytes",
         "pass",
         "tests/deploy/test_bad_messages.py -k goes_on",
@@ -153,7 +153,7 @@ FAULTS = [
     Fault(
         "node's terms: an invalid key ends the round",
         "jfed/deploy/_secure_sum.py",
-        "secrets.agree(bytes(range(32)), key)",
+        "secrets.agree(bytes(range(32)), key.tobytes())",
         "pass",
         "tests/deploy/test_secure_sums.py -k no_wrong_sum",
     ),
@@ -180,7 +180,7 @@ FAULTS = [
     ),
     Fault(
         "node's terms: one spent node ends the run",
-        "jfed/deploy/processes.py",
+        "jfed/deploy/_connections.py",
         "self._has_answers |= bool(good)",
         "pass",
         "tests/deploy/test_processes.py -k stops_later",
@@ -188,8 +188,8 @@ FAULTS = [
     Fault(
         "node's terms: only a root certificate is trusted",
         "jfed/_distributed/_tls.py",
-        "|= ssl.VERIFY_X509_PARTIAL_CHAIN",
-        "|= 0",
+        "|= ssl.VERIFY_X509_PARTIAL_CHAIN  #",
+        "|= 0  #",
         "tests/deploy/test_tls.py -k may_trust",
     ),
 ]

@@ -119,8 +119,8 @@ FAULTS = [
     ),
     Fault(
         "porting: a node without noise passes as one of another version",
-        "jfed/deploy/_works.py",
-        "if of_server == _NOISE[True] and own != of_server:",
+        "jfed/deploy/_agreement.py",
+        "if counts_on_noise and not has_noise:",
         "if False:",
         "tests/deploy/test_methods.py -k noise_on_one_side",
     ),

@@ -208,7 +208,9 @@ def _called(operation: Operation, places: list[Place], *values: Any) -> list:
     """The results of a function of the host."""
     assert isinstance(operation.run, OnHost)
     given = _filled(operation.inputs, dict(zip(places, values, strict=True)))
-    return [jnp.array(x) for x in operation.run.function(*map(np.asarray, given))]
+    results = map(np.asarray, operation.run.function(*map(np.asarray, given)))
+    # Inputs are read-only, and later programs may reuse their memory. The function gives up all other arrays.
+    return [jax.device_put(x, may_alias=True) if x.flags.writeable else jnp.array(x) for x in results]
 
 
 def _side_by_side(program: Program, count: int, *values: Any) -> list:

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _reverse, compress, messages, tree
+from jfed import _machine, _marks, _reverse, compress, messages, tree
 from jfed._jax import compatibility
 from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
@@ -45,6 +45,7 @@ class ClientSide:
     decode: Callable[[Tree, Shared], Tree] = lambda message, shared: message
     nbytes: Callable[[Tree], jax.Array | None] | None = None
     has_default_map: bool = False  # another may give the steps axes of its own
+    nodes: _marks.Nodes | None = None  # if clients are on other machines
 
     def first_uplink(self, params: Tree) -> Tree:
         """The state of one client's uplink before its first round."""
@@ -230,7 +231,7 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
         return work.step(*_inputs(work, shared, client), carry, t)
 
     apart = not isinstance(side.memory, ReadByServer)
-    return ClientWork(
+    whole = ClientWork(
         work.steps,
         # Client maps trace these several times; behind `jit` the work itself is traced once.
         start=jax.jit(start, inline=compatibility.INLINE),
@@ -240,6 +241,9 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
         receive=functools.partial(_receive, side, combination) if apart else None,
         by_example=work.by_example,
     )
+    if side.nodes is not None:
+        _marks.add(whole.finish, nodes=side.nodes)
+    return whole
 
 
 def mapped(

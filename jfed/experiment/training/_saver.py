@@ -59,8 +59,14 @@ class Saver:
         donated: bool = False,
         saves_first: bool = True,
         before_saving: Callable[[], None] | None = None,
+        after_saving: Callable[[], None] | None = None,
     ):
-        """`before_saving` is given for a run that shows each of its steps, and writes its log."""
+        """`before_saving` is given for a run that shows each of its steps, and writes its log.
+
+        `after_saving` is given for a run with nodes, whose rounds cannot be repeated at will. It waits for each
+        checkpoint, and saves its last state also after an error.
+        """
+        self._after_saving = after_saving
         self._folder, self._every, self._donated, self._before_saving = folder, every, donated, before_saving
         self._next_stop = "evaluation" if before_saving is None else "step"
         self._saved_at = "its last checkpoint"
@@ -83,7 +89,8 @@ class Saver:
         self._is_paused = False
         try:
             # With several processes the others may not have been interrupted, and would not take part in saving.
-            left = kind is not None and not issubclass(kind, Exception) and _processes.count() == 1
+            saves_any = self._after_saving is not None
+            left = kind is not None and (saves_any or not issubclass(kind, Exception)) and _processes.count() == 1
             if left and self._unsaved is not None and not sys.is_finalizing():
                 self._save(self._unsaved)
             self._wait()
@@ -111,7 +118,8 @@ class Saver:
             self._unsaved = shown
             self._stop()
         is_first = self._saves_first and self._saved is None and between is None
-        if must or is_first:  # so that a state that cannot be saved shows early
+        is_awaited = self._after_saving is not None and not is_early
+        if must or is_first or is_awaited:  # the first, so that a state that cannot be saved shows early
             self._save(shown)
         elif not is_early:
             self._save(shown, behind=not any(_processes.any_of(not self._has_room(tree))))
@@ -196,6 +204,8 @@ class Saver:
         else:
             is_released = self._donated and not _files.in_bucket(self._folder)
             self._write(shown._replace(tree=to_save(tree) if is_released else tree))
+            if self._after_saving is not None:
+                self._after_saving()
 
     def _write(self, shown: _Shown) -> None:
         began, between = time.monotonic(), self._folder / steps.BETWEEN

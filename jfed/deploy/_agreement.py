@@ -1,0 +1,70 @@
+"""How a node finds its own work for a request, or says what differs at its server.
+
+A work's name tells whether shapes and traced programs are equal, but the latter only for equal versions and devices.
+Declared values hold on any, and have names.
+"""
+
+import functools
+
+from jfed import messages
+from jfed.deploy import _declared
+from jfed.deploy._declared import METHOD, MODEL, OF_CLIENTS
+from jfed.deploy._notes import Offer
+from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Asked
+
+_CURE = "build the same on both sides"
+
+
+def own_work(works: dict[str, Asked], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Asked:
+    """A node's work for that of a server, whose name differs if they have other versions or kinds of device.
+
+    Args:
+      works: those of the node, by name.
+      work: the server's name.
+      offer: None from a server of an earlier version.
+      who: the node, for messages.
+      check_model: False lets the values of the model differ.
+
+    Returns:
+      The work; if there is none, it raises a `ValueError`.
+    """
+    own = works.get(work) or next((one for name, one in works.items() if name[:SHAPES] == work[:SHAPES]), None)
+    everything = (*OF_CLIENTS, METHOD, MODEL)
+    if own is None:
+        if work.startswith(MASKED) != any(name.startswith(MASKED) for name in works):
+            side = "the server" if work.startswith(MASKED) else "this node"
+            raise ValueError(f"{who}: only {side} has a secure sum; give the same summed_as on both sides.")
+        named = [_difference(offer, one, values=everything, parts=everything) for one in works.values()]
+        raise ValueError(
+            f"{who}: the server runs a method, model or kind of data of other shapes; {_CURE}."
+            + (f" It has another {named[0]}." if any(named[:1]) else "")
+        )
+    has_noise, counts_on_noise = (name[SHAPES : SHAPES + 1] == NOISE[True] for name in (own.name, work))
+    if counts_on_noise and not has_noise:
+        raise ValueError(f"{who}: only the server has noise at the clients; {_CURE}.")
+    if own.name == work:  # so the methods differ at most in what their servers do
+        difference = _difference(offer, own, values=OF_CLIENTS, parts=())
+    elif own.name[SHAPES + 1 : -SETTINGS] == work[SHAPES + 1 : -SETTINGS]:
+        difference = _difference(offer, own, values=everything, parts=everything) or "learning rate or batch size"
+    else:
+        parts = (*OF_CLIENTS, METHOD) if has_noise == counts_on_noise else (METHOD,)  # a node may add noise unasked
+        difference = _difference(offer, own, values=(*OF_CLIENTS, METHOD) + (MODEL,) * check_model, parts=parts)
+        if offer is None:
+            _say_unchecked(who, work)
+    if difference:
+        raise ValueError(f"{who}: the server has other settings, such as another {difference}; {_CURE}.")
+    return own
+
+
+def _difference(offer: Offer | None, own: Asked, *, values: tuple[str, ...], parts: tuple[str, ...]) -> str:
+    if offer is None:
+        return ""
+    named = _declared.difference(offer.declared, own.declared, values=values, parts=parts)
+    return named or _declared.noise_difference(offer.noise, own.declared, offer.size)
+
+
+@functools.cache
+def _say_unchecked(who: str, work: str) -> None:
+    """Says once for each work that only its shapes were compared."""
+    reason = "the server has an earlier version of jfed, or a transport that drops `Request.offer`"
+    messages.note(f"{who}: {reason}, so settings such as the learning rate are not compared")

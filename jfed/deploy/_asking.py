@@ -1,0 +1,156 @@
+"""How a server asks its nodes: it checks their answers, waits while too few answer, and spares silent ones."""
+
+import collections
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import messages
+from jfed._training import _columns
+from jfed.deploy import _notes, _works
+from jfed.deploy._request import Request, bounded, misfit, most_bytes
+from jfed.deploy._works import tell
+
+Answers = dict[int, Sequence[np.ndarray]]
+
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 1.0  # seconds before missing nodes are asked again
+_LONGEST_REST = 32  # rounds in which a silent node is not asked
+
+
+class Asker:
+    """Asks the nodes of one transport.
+
+    Attributes:
+      columns: those that a node has reported first, which stand for the server's if it has none.
+    """
+
+    def __init__(self, nodes: Any, timeout: float):
+        self._nodes, self._timeout = nodes, timeout
+        self.columns: _columns.Columns = {}
+        self._has_columns = -1  # the node that has reported them
+        self._missing, self._answering = set[int](), set[int]()  # by their last request
+        self._given_up = set[int]()  # missing nodes for which a round has waited in vain
+        self._timeouts = collections.Counter[int]()  # that each node has cost since its last answer
+        self._rests = collections.Counter[int]()  # rounds until it is asked again
+        self._refusal = ""  # the last warning of the transport
+        self._heard = set[tuple[int, messages.Doubt]]()
+
+    def begin(self) -> None:
+        """Forgets what belongs to an earlier run."""
+        self.columns, self._refusal = {}, ""
+        for known in (self._given_up, self._timeouts, self._rests, self._heard):
+            known.clear()
+
+    def __call__(self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]) -> Answers:
+        """Asks once; returns the answers whose arrays have the shapes of `like`, and names other nodes on stderr."""
+        answers = self._once(requests, like)
+        self._tell_silent(requests.keys() - answers.keys())
+        return answers
+
+    def until(
+        self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct], needs: Callable[[Answers], int]
+    ) -> Answers:
+        """The same, but asks the missing nodes again while it has fewer answers than it `needs`, up to the timeout."""
+        resting = {client for client in requests if self._rests[client] > 0}
+        self._rests.subtract(resting)
+        answers = self._once({client: one for client, one in requests.items() if client not in resting}, like)
+        deadline, pause = time.monotonic() + self._timeout, _FIRST_PAUSE
+        while len(answers) < needs(answers) <= len(requests):
+            missing = requests.keys() - answers.keys()
+            if time.monotonic() >= deadline or missing <= self._given_up:
+                self._given_up |= missing
+                why = f"it needs answers from {needs(answers)} of its nodes, and {self.listed(missing)} gave none"
+                self.give_up(requests, needs(answers), f"{why} within {self._timeout:g} seconds")
+                break
+            if pause == _FIRST_PAUSE:
+                tell(f"too few nodes have answered; waiting for {self.listed(missing)}")
+            time.sleep(min(pause, max(deadline - time.monotonic(), 0.0)))
+            pause = min(2 * pause, _LONGEST_PAUSE)
+            answers |= self._once({client: requests[client] for client in sorted(missing)}, like)
+        self._tell_silent(requests.keys() - answers.keys())
+        return answers
+
+    def give_up(self, requests: Mapping[int, Request], needed: int, why: str) -> None:
+        """Ends the run, since a round could not train; only warns if another cohort may have the `needed` nodes."""
+        known = self._answering | (self._nodes.rows().keys() if hasattr(self._nodes, "rows") else set())
+        available = known - self._missing
+        if available <= requests.keys() or len(available) < needed:
+            number = next(iter(requests.values())).round + 1
+            raise ValueError(
+                f"deploy.over: round {number} could not train, since {why}; start the nodes and resume the run, or "
+                f"raise timeout. {self._refusal}".strip()
+            )
+        what = f"deploy.over: a round was left out, since {why}"
+        messages.warn(messages.DoubtfulTraining, what, "Start the nodes, or sample more of them")
+
+    def listed(self, clients: Collection[int]) -> str:
+        """Names some nodes, as the transport does."""
+        return listed(clients, getattr(self._nodes, "names", None))
+
+    def _once(self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]) -> Answers:
+        limit, began = most_bytes(like) + _notes.REPORT_BYTES, time.monotonic()
+        with _notes.own_doubts() as refusals:
+            answers = self._nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, self._timeout)
+        self._refusal = refusals[-1].text if refusals else self._refusal
+        good: Answers = {}
+        for client, answer in answers.items():
+            has_report = client in requests and requests[client].offer and len(answer) == len(like) + 1
+            report = _notes.report_in(answer[-1]) if has_report else None
+            answer = answer if report is None else answer[:-1]
+            if not (flaw := misfit(answer, like)):
+                good[client] = answer
+                self._read(client, requests.get(client), report)
+            elif len(answer):  # a node leaves a secure sum by an answer without arrays
+                tell(f"{self.listed([client])} answered with {flaw}")
+        self._note(good.keys(), requests.keys() - good.keys(), is_late=time.monotonic() - began >= self._timeout)
+        return good
+
+    def _note(self, answering: Collection[int], missing: Collection[int], *, is_late: bool) -> None:
+        """A node that has cost the timeout twice in a row rests, for twice as many rounds each time."""
+        self._missing = (self._missing | {*missing}) - {*answering}
+        self._answering |= {*answering}
+        self._given_up -= {*answering}
+        for client in answering:
+            del self._timeouts[client], self._rests[client]
+        for client in missing:
+            self._timeouts[client] = self._timeouts[client] + 1 if is_late else 0
+            if self._timeouts[client] > 1:
+                self._rests[client] = min(2 ** self._timeouts[client], _LONGEST_REST)
+
+    def _read(self, client: int, request: Request | None, report: _notes.Report | None) -> None:
+        """Compares a node's columns with those of the others, and repeats its warnings."""
+        who = self.listed([client])
+        if report is None:
+            has_noise = request and request.offer and request.work[_works.SHAPES :].startswith(_works.NOISE[True])
+            report = _notes.Report(warnings=[_NOT_COMPARED] if has_noise else [])
+        if report.columns and not self.columns:
+            self.columns, self._has_columns = report.columns, client
+        places = f"at {self.listed([self._has_columns])}", f"at {who}"
+        if difference := _columns.difference(self.columns, report.columns, places):
+            raise ValueError(f"deploy.over: the nodes have other data, since {difference}; {_notes.READ_ALIKE}.")
+        for doubt in report.warnings:
+            if (client, doubt) not in self._heard:
+                self._heard.add((client, doubt))
+                _notes.warn_again(who, doubt)
+
+    def _tell_silent(self, clients: Collection[int]) -> None:
+        if clients:
+            tell(f"no answer from {self.listed(clients)}; the round goes on without")
+
+
+_NOT_COMPARED = messages.Doubt(
+    messages.DoubtfulTraining.__name__,
+    "Its amount of noise was not compared with the server's. Update its jfed, and let the transport deliver "
+    "`Request.offer`.",
+)
+
+
+def listed(clients: Collection[int], names: Sequence[str] | None) -> str:
+    """Some nodes in words, by their names if there are any."""
+    first = sorted(clients)[:10]
+    shown = ", ".join(str(names[i] if names and 0 <= i < len(names) else i) for i in first)
+    more = f" and {len(clients) - 10} others" if len(clients) > 10 else ""
+    return f"node {shown}" if len(clients) == 1 else f"nodes {shown}{more}"

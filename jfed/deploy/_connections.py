@@ -1,0 +1,202 @@
+"""The server's end of the connections of `deploy.listen`."""
+
+import socket
+import ssl
+import threading
+import time
+import weakref
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import numpy as np
+
+from jfed import messages
+from jfed._distributed import _transport
+from jfed.deploy import _wire
+from jfed.deploy._asking import listed
+from jfed.deploy._request import Request
+
+Address = tuple[str, int]
+
+_GRACE = 0.1  # seconds after the answers of all others in which a late node may still become free
+
+
+class Processes:
+    """Nodes that are connected to this server, from `listen`.
+
+    Attributes:
+      address: at which it listens.
+      names: of the clients 0, 1, ..., if it was given any.
+    """
+
+    def __init__(
+        self,
+        door: socket.socket,
+        authkey: bytes,
+        *,
+        tls: ssl.SSLContext | None = None,
+        names: Sequence[str] | None = None,
+        checks_names: bool = False,
+    ):
+        """Starts to accept nodes.
+
+        Args:
+          door: a socket that listens.
+          authkey: the secret that nodes must prove.
+          tls: encrypts the connections.
+          names: of the clients.
+          checks_names: whether a node's certificate must have its name, or without `names` its number.
+        """
+        self.address: Address = door.getsockname()[:2]
+        self._rows, self._say = dict[int, int](), _wire.Teller()
+        self._has_answers = False
+        self.names, self._checks_names = None if names is None else list(names), checks_names
+        self._attributes = weakref.WeakKeyDictionary[_transport.Line, int]()  # of a request, that each node reads
+        self._members = _transport.Members(
+            door, authkey, admit=self._admit, tell=self._say, tls=tls, identify=self._identify
+        )
+
+    def rows(self) -> dict[int, int]:
+        """The number of examples of each node that has ever connected."""
+        with self._members.changed:
+            return dict(self._rows)
+
+    def exchange(self, requests: Mapping[int, Request], timeout: float) -> dict[int, list[np.ndarray]]:
+        """Sends requests to the nodes that are connected, and returns the answers that come in time.
+
+        If no node at all is connected, waits for one. A node whose method has other shapes or settings refuses, and is
+        named in a warning. One that still owes the answer to an earlier request is waited for only as long as others.
+
+        Raises:
+          ValueError: if a node refuses, and no other has answered in this run or is left.
+        """
+        if requests:
+            self._say.now_and_then(f"round {next(iter(requests.values())).round + 1}")
+            if not self._members.lines:
+                self._say("all nodes are gone; waiting for one")
+                self._members.wait_for(1, timeout)
+        with self._members.changed:
+            lines = {client: line for client, line in self._members.lines.items() if client in requests}
+        late, others_done = {client for client, line in lines.items() if line.unanswered}, threading.Event()
+        with ThreadPoolExecutor(max(len(lines), 1), "jfed node") as threads:
+            try:
+                replies = {i: threads.submit(self._ask, i, lines[i], requests[i], timeout, others_done) for i in lines}
+                wait([reply for client, reply in replies.items() if client not in late])
+            finally:
+                others_done.set()
+        answers = {client: reply.result() for client, reply in replies.items()}
+        good = {client: reply for client, reply in answers.items() if isinstance(reply, list)}
+        self._has_answers |= bool(good)
+        for refusal in (reply for reply in answers.values() if isinstance(reply, str)):
+            if not good and not (self._has_answers and self._members.lines):
+                raise ValueError(refusal)
+            self._say(f"refused: {refusal}")
+            messages.warn(messages.DoubtfulTraining, f"A node has left the run: {refusal}")
+        return good
+
+    def wait_for(self, nodes: int, timeout: float) -> None:
+        """Returns when so many nodes are connected; raises a `ValueError` if that takes too long."""
+        deadline, members = time.monotonic() + timeout, self._members
+        with members.changed:
+            while (here := len(members.lines)) < nodes:
+                self._say(f"waiting for {nodes} nodes, {here} {'is' if here == 1 else 'are'} here")
+                if not members.changed.wait(max(deadline - time.monotonic(), 0.0)):
+                    absent = {*range(len(self.names or ()))} - members.lines.keys()
+                    raise ValueError(
+                        f"listen(nodes={nodes}): {here} connected within {timeout:g} seconds; "
+                        f"start {listed(absent, self.names) if absent else 'the others'}, or raise timeout."
+                    )
+
+    def close(self) -> None:
+        """Ends all connections, and with them the nodes."""
+        self._members.dismiss()
+
+    def fail(self) -> None:
+        """Ends all connections; the nodes wait for the next server."""
+        self._members.close()
+
+    def _admit(self, hello: _transport.Message, lines: Mapping[int, _transport.Line]) -> str:
+        if bytes(hello.payload) != _wire.PROTOCOL:
+            return "it runs another version of jfed; install the same on both sides."
+        if not 0 < hello.value < 2**31:
+            return f"it has {hello.value} rows; give it one at least."
+        if hello.number in self._rows:
+            self._say(f"{self._who(hello.number)} is back")
+        self._rows[hello.number] = int(hello.value)
+        return ""
+
+    def _identify(self, client: int, certified: str | None) -> str:
+        """Says why a process may not join as this client, if it may not."""
+        if self.names is not None and client >= len(self.names):
+            return f"the server has only the clients 0 to {len(self.names) - 1}; give it one of these numbers."
+        name = str(client) if self.names is None else self.names[client]
+        if self._checks_names and certified != name:
+            return f"its certificate has the common name {certified!r}, and not {name!r}; give each node its own."
+        return ""
+
+    def _who(self, client: int) -> str:
+        return listed([client], self.names)
+
+    def _post(self, line: _transport.Line, request: Request) -> None:
+        line.limit = request._answer_bytes
+        line.post(_transport.REQUEST, *_wire.message_of(request, self._attributes.get(line, 0)))
+
+    def _ask(
+        self, client: int, line: _transport.Line, request: Request, timeout: float, others_done: threading.Event
+    ) -> list[np.ndarray] | str | None:
+        """A node's answer, or why it refuses; None if nothing comes in time or the node is gone."""
+        deadline, compiles = time.monotonic() + timeout, False
+
+        def reply() -> _transport.Message | None:
+            """The next message of the node, if it comes in time."""
+            nonlocal deadline, compiles
+            while line.poll(max(deadline - time.monotonic(), 0.0)):
+                message = line.receive()
+                if message.kind != _transport.COMPILES:
+                    return message
+                if not compiles:
+                    self._say(f"{self._who(client)} compiles")
+                compiles, deadline = True, time.monotonic() + max(timeout, _wire.COMPILING)
+            return None
+
+        try:
+            line.be_patient(max(timeout, 1.0))
+            if line.unanswered:  # still at work for an earlier round, whose answer is dropped
+                message = _late_answer(line, others_done)
+                if message is None:
+                    return None
+                if message.kind == _transport.REFUSED:
+                    self._members.drop(client, line)
+                    return message.text()
+                deadline = time.monotonic() + timeout
+            self._post(line, request)
+            message = reply()
+            if message is not None and message.value == _wire.OFFERED:
+                self._attributes[line] = _wire.attributes_in(message)
+                self._post(line, request)
+                message = reply()
+            if message is None:
+                line.give_up(request.number)  # at once: a server that starts again does not know who was late
+                return None
+            if message.kind == _transport.REFUSED:
+                self._members.drop(client, line)
+                return message.text()
+            return _transport.unpacked(message.payload)
+        except _transport.LOST as error:
+            self._members.drop(client, line)
+            if isinstance(error, _transport.Nonsense):
+                self._say(f"{self._who(client)} sent {error}; run the same version of jfed on both sides")
+        return None
+
+
+def _late_answer(line: _transport.Line, others_done: threading.Event) -> _transport.Message | None:
+    """The message that a node still owes, if it comes before or just after all other nodes have answered."""
+    is_last_try = False
+    while not is_last_try:
+        is_last_try = others_done.is_set()
+        while line.poll(_GRACE if is_last_try else _GRACE / 10):
+            if (message := line.receive()).kind != _transport.COMPILES:
+                return message
+            if others_done.is_set() and not line.poll():
+                break
+    return None

@@ -1,0 +1,117 @@
+"""What a node remembers: its client state after recent answers, what it has spent, and its last noisy update.
+
+As arrays it is the numbers of its states, these states, and `Spent` if anything is, which is all that earlier versions
+saved; then the arrays of the last update, and a trailer with a checksum.
+"""
+
+import hashlib
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from jfed.deploy._notes import Offer
+from jfed.deploy._request import PER_ROUND, Request
+from jfed.deploy._terms import Spent, spent_in
+
+_STATES = 4
+"""The newest states that a node keeps, beside that of the server's checkpoint."""
+
+_TAG = 0x6A666565  # begins the trailer
+ANEW = "without it, its client state and any privacy budget begin anew"
+
+
+class Update(NamedTuple):
+    """What a node has computed for a request."""
+
+    request: int  # its `digest`; 0 if the update must not be sent twice
+    sent: list[np.ndarray]
+    state: list[np.ndarray]  # of the client, if it counts
+
+
+class Memory(NamedTuple):
+    """All that a node needs to start again."""
+
+    states: list[tuple[int, list[np.ndarray]]]  # each with the number of the request after which it was so
+    spent: Spent = Spent()  # noqa: RUF009
+    run: int = 0  # see `Offer`
+    last: Update | None = None  # it is sent again if the server repeats its request, which then costs no privacy
+
+    def before(self, request: Request, offer: Offer, first: list[np.ndarray], *, has_budget: bool) -> "Memory":
+        """The memory up to the last answer that the server has used.
+
+        Raises:
+          LookupError: with the rounds after which it lacks a state or an account that the server relies on.
+        """
+        used, states = request.used, self.states
+        if used == 0:
+            return self._replace(states=[(0, first)], run=offer.run)
+        if used != -1:
+            states = [one for one in states if one[0] <= (used if used > 0 else -used - 1)]
+        if used > 0:
+            is_of_other_run = offer.run and self.run and offer.run != self.run
+            has_state = states and states[-1][0] == used and not is_of_other_run
+            if (first and not has_state) or (has_budget and self.spent.round < (used - 1) // PER_ROUND):
+                raise LookupError((used - 1) // PER_ROUND + 1)
+        elif first and not states:
+            raise LookupError((-used - 1) // PER_ROUND)
+        return self._replace(states=states or [(0, first)])
+
+    def after(self, number: int, update: Update, spent: Spent, saved: int) -> "Memory":
+        """The memory once an update has left the node; the server may go back to the answer with the number `saved`."""
+        states = [*self.states, (number, update.state)]
+        states = [one for one in states[:-_STATES] if one[0] == saved > 0] + states[-_STATES:]
+        return self._replace(states=states, spent=spent, last=update if update.request else None)
+
+    def without(self, number: int) -> "Memory":
+        """Takes back the last state, if it is that after this request. Its cost stays."""
+        is_last = len(self.states) > 1 and self.states[-1][0] == number
+        return self._replace(states=self.states[:-1]) if is_last else self
+
+    def as_arrays(self) -> list[np.ndarray]:
+        """The form in which it is saved."""
+        arrays = [np.array([number for number, _ in self.states]), *(x for _, one in self.states for x in one)]
+        arrays += [self.spent.as_array()] if self.spent.updates else []
+        last = self.last or Update(0, [], [])
+        arrays += [*last.sent, *last.state]
+        fields = np.array([_TAG, self.run, last.request, len(last.sent), len(last.state)], np.int64)
+        return [*arrays, np.append(fields, _checksum([*arrays, fields]))]
+
+
+def read(arrays: Sequence[np.ndarray], first: list[np.ndarray]) -> Memory:
+    """Undoes `Memory.as_arrays` for a client whose first state this is; a `ValueError` says what is wrong."""
+    arrays, run, last = list(map(np.asarray, arrays)), 0, None
+    if len(arrays) > 1 and arrays[-1].shape == (6,) and arrays[-1][0] == _TAG:
+        trailer = arrays.pop()
+        _, run, request, sent, state, checksum = map(int, trailer)
+        if checksum != _checksum([*arrays, trailer[:-1]]):
+            raise ValueError("is damaged")
+        arrays, update = arrays[: len(arrays) - sent - state], arrays[len(arrays) - sent - state :]
+        last = Update(request, update[:sent], update[sent:]) if request else None
+    if not arrays:
+        raise ValueError("is empty")
+    numbers, count, spent = arrays[0], len(first), Spent()
+    if not numbers.ndim:  # as earlier versions saved it
+        numbers = np.array([0, numbers])
+    if len(arrays) == 2 + count * len(numbers) and (found := spent_in(arrays[-1])):
+        spent, arrays = found, arrays[:-1]
+    if [(x.shape, x.dtype) for x in arrays[1:]] != [(x.shape, x.dtype) for x in first] * len(numbers):
+        raise ValueError("is of another method or model")
+    states = [(int(number), arrays[1 + i * count : 1 + (i + 1) * count]) for i, number in enumerate(numbers)]
+    return Memory(states, spent, run, last)
+
+
+def digest(request: Request, offer: Offer) -> int:
+    """A number above 0 that is equal only for a request that repeats another."""
+    hashed = hashlib.sha256(f"{request.work} {request.number} {request.used} {offer.start}".encode())
+    for array in request.arrays:
+        hashed.update(np.asarray(array).tobytes())
+    return int.from_bytes(hashed.digest()[:7]) + 1
+
+
+def _checksum(arrays: Sequence[np.ndarray]) -> int:
+    checksum = 0
+    for array in arrays:
+        checksum = zlib.crc32(array.tobytes(), checksum)
+    return checksum

@@ -1,0 +1,95 @@
+"""What a server and its nodes tell each other beside a work and its result, as JSON.
+
+Each request to train carries the server's `Offer`, so a node is checked whenever it is asked, on any transport. A node
+adds a `Report` as a last array to its answer, if it has something to say. Earlier versions ignore an offer.
+"""
+
+import contextlib
+import json
+import math
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from jfed import messages
+from jfed._training import _columns
+from jfed.deploy._declared import Declared
+from jfed.messages import Doubt
+
+_WARNINGS, _CHARACTERS = 20, 1000  # that a node reports, and of each
+
+REPORT_BYTES = _columns.MOST_BYTES + 2**18
+"""The length of a report, at most."""
+
+READ_ALIKE = "read all tables with the same columns and classes, by read_table(..., like=) and the rules of one of them"
+
+
+class Offer(NamedTuple):
+    """What a server says about its run."""
+
+    parts: Mapping[str, list[str]] = {}  # see `Declared`
+    values: Mapping[str, Mapping[str, list]] = {}
+    noise: float = math.nan  # of DP-SGD, for a client of this `size`
+    size: int = 0
+    columns: _columns.Columns = {}  # empty asks for those of the node
+    run: int = 0  # a random number that stays with a run; 0 if it is not known
+    saved: int = 0  # the number of the node's last answer that counts in the newest checkpoint
+    start: int = 0  # an equal request with another number is no repetition
+
+    @property
+    def declared(self) -> Declared:
+        """The values of the server's method."""
+        return Declared(self.parts, self.values)
+
+    def text(self) -> str:
+        """The form in which it travels, `Request.offer`."""
+        return json.dumps(self._asdict())
+
+
+def offer_in(text: str) -> Offer | None:
+    """Undoes `Offer.text`, without the fields of later versions."""
+    return Offer(**_known(json.loads(text), Offer._fields)) if text else None
+
+
+class Report(NamedTuple):
+    """What a node says beside its answer."""
+
+    columns: _columns.Columns = {}
+    warnings: Sequence[Doubt] = ()
+
+    def as_array(self) -> np.ndarray:
+        """The form in which it travels."""
+        warnings = [(doubt.category, doubt.text[:_CHARACTERS]) for doubt in self.warnings[:_WARNINGS]]
+        return np.frombuffer(json.dumps({"columns": self.columns, "warnings": warnings}).encode(), np.uint8)
+
+
+def report_in(array: np.ndarray) -> Report | None:
+    """Undoes `Report.as_array`; None for any other array."""
+    try:
+        report = Report(**_known(json.loads(np.asarray(array, np.uint8).tobytes()), Report._fields))
+        columns = {leaf: list(map(str, names)) for leaf, names in report.columns.items()}
+        return Report(columns, [Doubt(str(category), str(text)) for category, text in report.warnings[:_WARNINGS]])
+    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+        return None
+
+
+def warn_again(who: str, doubt: Doubt) -> None:
+    """Raises the warning of a node at its server."""
+    category = getattr(messages, doubt.category, None)
+    if not (isinstance(category, type) and issubclass(category, messages.ResultInDoubt)):
+        category = messages.ResultInDoubt
+    messages.warn(category, doubt.text if doubt.text.startswith(f"{who}: ") else f"{who}: {doubt.text}")
+
+
+@contextlib.contextmanager
+def own_doubts() -> Iterator[list[Doubt]]:
+    """Yields a list of the doubts that this thread raises in a block; nodes and a server may share a process."""
+    found, thread = list[Doubt](), threading.get_ident()
+    with messages.collected(lambda doubt: found.append(doubt) if threading.get_ident() == thread else None):
+        yield found
+
+
+def _known(fields: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    return {name: x for name, x in fields.items() if name in names}

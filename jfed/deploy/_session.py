@@ -1,0 +1,76 @@
+"""What a server knows of a run with nodes: the numbers of its requests, and whose answers have counted.
+
+A node's client state is that after its last answer that counted. A recorded run saves these numbers in its checkpoints,
+so that server and nodes go on from the same round, whoever was away meanwhile.
+
+Notation: N clients.
+"""
+
+import secrets
+from collections.abc import Callable
+
+import numpy as np
+
+from jfed.deploy._notes import Offer
+from jfed.deploy._request import PER_ROUND
+
+
+class Session:
+    """Numbers the requests of a run, and remembers whose answers counted.
+
+    Attributes:
+      counted: the number of the last request that did, for each client.
+      run: see `Offer`.
+    """
+
+    def __init__(self, on_begin: Callable[[], None]):
+        """`on_begin` is called whenever a run begins or resumes."""
+        self.counted: dict[int, int] = {}
+        self.run, self._on_begin = 0, on_begin
+        self._round, self._works = -1, list[str]()  # the last round, and the works that were asked for in it
+        self._none = 0  # sent to a client if none of its answers has counted
+        self._saved: dict[int, int] = {}  # `counted` in the newest checkpoint
+        self._start = 0
+        self._is_announced = self._is_restored = False  # the next request, by `resume`
+
+    def resume(self, run: int, used: np.ndarray | None) -> None:
+        """Announces a recorded run, with the `used` [N] of its checkpoint; None if they are not known."""
+        self._round, self._is_announced, self._is_restored = -1, True, used is not None
+        self.run, self._none = run, 0
+        self.counted = {} if used is None else dict(enumerate(used.tolist()))
+        self.is_saved()
+
+    def is_saved(self) -> None:
+        """Notes that a checkpoint has all rounds so far."""
+        self._saved = dict(self.counted)
+
+    def next(self, t: int, work: str) -> int:
+        """The number of a request for this work in round t."""
+        first = self._round < 0 or t < self._round or (t == self._round and work in self._works)
+        self._works = [] if first or t != self._round else self._works
+        number = t * PER_ROUND + len(self._works) + 1
+        if first:  # of a run, or since it was resumed
+            self._begin(t, number)
+        self._round = t
+        self._works.append(work)
+        return number
+
+    def used(self, client: int) -> int:
+        """The last answer of a client that counted, as reported to its node."""
+        return self.counted.get(client, self._none)
+
+    def offer(self, client: int) -> Offer:
+        """What a node is told of the run."""
+        return Offer(run=self.run, saved=self._saved.get(client, 0), start=self._start)
+
+    def _begin(self, t: int, number: int) -> None:
+        if not (self._is_restored and t):
+            self.counted, self._saved, self._none = {}, {}, -number if t else 0
+            self.run = self.run if t else _random()
+        self._start = 0 if self._is_announced else _random()  # a recorded run repeats requests after a restart
+        self._is_announced = self._is_restored = False
+        self._on_begin()
+
+
+def _random() -> int:
+    return secrets.randbits(62) + 1
