@@ -5,6 +5,7 @@ Each follows its length as in `multiprocessing.connection`, by which earlier ver
 
 import io
 import math
+import mmap
 import os
 import ssl
 import struct
@@ -67,7 +68,22 @@ class Frames(Connection):
 
     def recv_bytes(self, maxlength: int | None = None) -> bytes:
         """Waits for one message of at most `maxlength` bytes, by default `limit`."""
-        limit = self.limit if maxlength is None else maxlength
+        return self._exactly(self._length(self.limit if maxlength is None else maxlength))
+
+    def recv_view(self) -> memoryview:
+        """The same for at most `limit` bytes; a long message is held once, and frees its memory at once."""
+        size = self._length(self.limit)
+        if size < _CHUNK:
+            return memoryview(self._exactly(size))
+        try:
+            pages = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)  # which take memory only once they are written
+        except (OSError, OverflowError):
+            raise Nonsense(f"a message of {size} bytes, which no memory holds") from None
+        for chunk in self._chunks(size):
+            pages.write(chunk)
+        return memoryview(pages).toreadonly()
+
+    def _length(self, limit: float) -> int:
         (size,) = _SHORT.unpack(self._exactly(_SHORT.size))
         if size == -1:
             (size,) = _LONG.unpack(self._exactly(_LONG.size))
@@ -75,7 +91,7 @@ class Frames(Connection):
             raise Nonsense("a message of negative length")
         if size > limit:
             raise Oversized(size, limit)
-        return self._exactly(size)
+        return size
 
     def poll(self, timeout: float | None = 0.0) -> bool:
         """Whether a message begins to arrive within so many seconds."""

@@ -183,7 +183,7 @@ class Line(Frames):
             thread.join()
 
     def _next(self) -> Message:
-        data = self.recv_bytes()
+        data = self.recv_view()
         if len(data) < _HEADER.size:
             raise Nonsense("a message without a header")
         kind, number, value = _HEADER.unpack_from(data)
@@ -193,7 +193,7 @@ class Line(Frames):
             if not self.unanswered:
                 raise Nonsense("an answer to no request")
             self.unanswered -= 1
-        return Message(kind, number, value, memoryview(data)[_HEADER.size :])
+        return Message(kind, number, value, data[_HEADER.size :])
 
 
 def join(

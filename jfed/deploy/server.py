@@ -1,6 +1,7 @@
 """The client map of a server whose clients are on machines of their own."""
 
 import itertools
+import mmap
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, Protocol
 
@@ -19,7 +20,7 @@ from jfed.deploy._secure_sum import SecureSum
 from jfed.deploy._session import Session
 from jfed.deploy.node import Asked, Make, Node, Request, asked, flat, own, restored, travelling
 
-_ALIGNMENT = 64  # bytes, of XLA's arrays on a CPU
+_LARGE = 2**16  # bytes of an array that gets pages of its own
 _NO_DERIVATIVE = (
     "deploy.over: nodes send no derivatives; to differentiate the rounds, simulate them without client_map."
 )
@@ -195,9 +196,9 @@ class _Replies:
 def _untouched_zeros(like: jax.ShapeDtypeStruct) -> np.ndarray:
     """Zeros that take memory only once they are written, and that JAX takes without a copy, since they are aligned."""
     size = like.size * like.dtype.itemsize
-    memory = np.zeros(size + _ALIGNMENT, np.uint8)
-    first = -memory.ctypes.data % _ALIGNMENT
-    return memory[first : first + size].view(like.dtype).reshape(like.shape)
+    if size < _LARGE:
+        return np.zeros(like.shape, like.dtype)
+    return np.frombuffer(mmap.mmap(-1, size, access=mmap.ACCESS_COPY), like.dtype).reshape(like.shape)
 
 
 def _summed(read: Callable[..., tuple[Tree, Tree]], *slots: Tree) -> tuple[Tree, Tree]:
