@@ -75,8 +75,7 @@ class Asker:
 
     def give_up(self, requests: Mapping[int, Request], needed: int, why: str) -> None:
         """Ends the run, since a round could not train; only warns if another cohort may have the `needed` nodes."""
-        known = self._answering | (self._nodes.rows().keys() if hasattr(self._nodes, "rows") else set())
-        available = known - self._missing
+        available = self.known() - self._missing
         if available <= requests.keys() or len(available) < needed:
             number = next(iter(requests.values())).round + 1
             raise ValueError(
@@ -86,11 +85,17 @@ class Asker:
         what = f"deploy.over: a round was left out, since {why}"
         messages.warn(messages.DoubtfulTraining, what, "Start the nodes, or sample more of them")
 
+    def known(self) -> set[int]:
+        """The clients whose nodes have ever connected or answered; a wrapper may only pass on `exchange`."""
+        return self._answering | {*(self._nodes.rows() if hasattr(self._nodes, "rows") else ())}
+
     def listed(self, clients: Collection[int]) -> str:
         """Names some nodes, as the transport does."""
         return listed(clients, getattr(self._nodes, "names", None))
 
     def _once(self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]) -> Answers:
+        if not requests:
+            return {}
         limit, began = most_bytes(like) + _notes.REPORT_BYTES, time.monotonic()
         with _notes.own_doubts() as refusals:
             answers = self._nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, self._timeout)

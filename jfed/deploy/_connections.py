@@ -121,7 +121,9 @@ class Processes:
         if not 0 < hello.value < 2**31:
             return f"it has {hello.value} rows; give it one at least."
         if hello.number in self._rows:
-            self._say(f"{self._who(hello.number)} is back")
+            had = self._rows[hello.number]
+            other_rows = f", with {hello.value:.0f} rows instead of {had}" if had != hello.value else ""
+            self._say(f"{self._who(hello.number)} is back{other_rows}")
         self._rows[hello.number] = int(hello.value)
         return ""
 

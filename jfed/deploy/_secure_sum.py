@@ -72,6 +72,11 @@ class SecureSum:
             demands, public = self._advertised(ask, asked, at_least=len(fixed))
             without_update |= {i for i, fewest in demands.items() if not fewest}
             members = _satisfied({i: fewest for i, fewest in demands.items() if fewest})
+            if min(filter(None, demands.values()), default=0) > len(ids):
+                raise ValueError(
+                    f"deploy.over: each node demands a secure sum of more than the {len(ids)} updates that a round "
+                    "can have; sample more nodes, or lower `fewest` at the nodes."
+                )
             if not members or len(members) < len(fixed):  # waiting has not helped, or could not
                 _works.tell(f"the secure sum is discarded: its nodes demand more updates than {len(demands)} can give")
                 break

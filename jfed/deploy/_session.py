@@ -7,10 +7,10 @@ Notation: N clients.
 """
 
 import secrets
-from collections.abc import Callable
 
 import numpy as np
 
+from jfed.deploy._asking import Asker
 from jfed.deploy._notes import Offer
 from jfed.deploy._request import PER_ROUND
 
@@ -21,12 +21,12 @@ class Session:
     Attributes:
       counted: the number of the last request that did, for each client.
       run: see `Offer`.
+      asker: sends them.
     """
 
-    def __init__(self, on_begin: Callable[[], None]):
-        """`on_begin` is called whenever a run begins or resumes."""
+    def __init__(self, asker: Asker):
         self.counted: dict[int, int] = {}
-        self.run, self._on_begin = 0, on_begin
+        self.run, self.asker = 0, asker
         self._round, self._works = -1, list[str]()  # the last round, and the works that were asked for in it
         self._none = 0  # sent to a client if none of its answers has counted
         self._saved: dict[int, int] = {}  # `counted` in the newest checkpoint
@@ -69,7 +69,7 @@ class Session:
             self.run = self.run if t else _random()
         self._start = 0 if self._is_announced else _random()  # a recorded run repeats requests after a restart
         self._is_announced = self._is_restored = False
-        self._on_begin()
+        self.asker.begin()
 
 
 def _random() -> int:

@@ -92,7 +92,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
     _validate.positive("over", "timeout", timeout, "600 seconds is the default")
     _validate.flags("over", simulated_noise=simulated_noise)
     ask = Asker(nodes, timeout)
-    session = Session(ask.begin)
+    session = Session(ask)
 
     def map_fn(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
         held = max(map(len, jax.tree.leaves(shared.examples)), default=0)  # rows at the server, as in a simulation

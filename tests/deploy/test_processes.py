@@ -106,7 +106,8 @@ def test_a_late_answer_does_not_count_in_a_later_round_and_who_is_gone_does_not_
         return {client: float(x[0]) for client, (x,) in answers.items()}
 
     assert exchange(1, 0.5) == {0: 20.0} and late.is_set()
-    assert exchange(2, 0.1) == {0: 40.0}  # still at work
+    began = time.monotonic()
+    assert exchange(2, 20) == {0: 40.0} and time.monotonic() < began + 10  # still at work, and not waited for
     waits.set()
     assert exchange(3, 30) == {0: 60.0, 2: 64.0}
     assert exchange(4, 30) == {0: 80.0}

@@ -1,17 +1,16 @@
-"""Seeded schedules of kills, pauses and lost files, at a server and three nodes in one process, with default options."""
+"""Seeded schedules of kills, pauses and lost files, at a server and its nodes in one process, with default options."""
 
 import collections
 import functools
 import random
 import shutil
-import warnings
 
 import jax
 import numpy as np
 import optax
 import pytest
 
-from jfed import algorithms, checkpoint, data, deploy, experiment, local, messages, privacy, report, sampling
+from jfed import algorithms, checkpoint, data, deploy, experiment, local, privacy, report, sampling
 from jfed._checkpoints import steps
 from jfed._training import _declaration, _keys
 
@@ -60,8 +59,9 @@ class Machines:
         return happens
 
     def rows(self):
+        has_checkpoint = checkpoint.latest(self.folder / "run" / "checkpoints") is not None  # else all must join
         present = [client for client in range(3) if not self.down[client] and client not in self.refusals]
-        return {client: int(SIZES[client]) for client in (present if self.counted.keys() - {0} else range(3))}
+        return {client: int(SIZES[client]) for client in (present if has_checkpoint else range(3))}
 
     def exchange(self, requests, timeout):
         if self.happens("server dies before a round", 0.08):
@@ -135,8 +135,8 @@ def served(machines, method, monkeypatch):
     monkeypatch.setattr(checkpoint, "save", mortal_save)
     session = _declaration.of(method).nodes.session
     while True:
-        session._on_begin.__self__.__init__(machines, 600.0)  # all that a new process would not know
-        session.__init__(session._on_begin)
+        session.asker.__init__(machines, 600.0)  # it forgets all that a new process would not know
+        session.__init__(session.asker)
         machines.down -= collections.Counter({machines.chance.randrange(3): 9})  # `listen` waits for a node
         run = report.open_run(machines.folder / "run", {}, resume=True)
         given = SAMPLER, deploy.population(machines, ROWS[0]) if machines.rows() else None, PARAMS, KEY
@@ -172,8 +172,7 @@ def test_a_run_ends_in_the_model_of_its_absences_or_in_an_error_that_names_the_c
     machines, method, simulation = prepared(kind)
     machines.begin(tmp_path, seed)
     try:
-        with warnings.catch_warnings(action="ignore", category=messages.RunChanged):
-            model, ending = served(machines, method, monkeypatch), ""
+        model, ending = served(machines, method, monkeypatch), ""
     except ValueError as error:
         model, ending = None, str(error)
     said = capfd.readouterr().err

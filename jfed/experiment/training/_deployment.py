@@ -37,6 +37,7 @@ class Deployment:
         self._folder, self.has_nodes = run.folder, self._session is not None
         self._stored = _stored_shapes(run)
         self._size = np.zeros(0, np.int64)
+        self._members: set[int] | None = None  # the clients of a population that only has the sizes of nodes
 
     def with_all_clients(self, population: Any) -> Any:
         """The population with a place for each client of the checkpoint, whose node may be down now."""
@@ -58,14 +59,17 @@ class Deployment:
         self._size = np.asarray(population.size, np.int64)
         if saved is None:
             self._session.resume(0, None)
-            return population
-        self._session.resume(int(saved["run"]), saved["used"])
+        else:
+            self._session.resume(int(saved["run"]), saved["used"])
         if not self._is_of_sizes(population):
             return population
-        for client in np.flatnonzero((self._size > 0) & (self._size != saved["size"])):
-            what = f"record: node {client} has {self._size[client]} rows, and had {saved['size'][client]} in this run"
+        before = self._size if saved is None else saved["size"]
+        for client in np.flatnonzero((self._size > 0) & (self._size != before)):
+            who = self._session.asker.listed([client])
+            what = f"record: {who} has {self._size[client]} rows, and had {before[client]} in this run"
             messages.warn(messages.RunChanged, what, "Give it the rows that it had, or begin a new run")
-        self._size = np.where(self._size > 0, self._size, saved["size"])
+        self._size = np.where(self._size > 0, self._size, before)
+        self._members = {*np.flatnonzero(self._size).tolist()}
         return population._replace(size=jnp.asarray(self._size, population.size.dtype))
 
     def to_save(self) -> dict[str, Any]:
@@ -96,12 +100,21 @@ class Deployment:
                         "sample more nodes, or ask for fewer updates in the secure sum."
                     )
                 if moment.round % every == 0 or moment.round == options["rounds"]:
+                    self._warn_of_strangers()
                     yield _joined(waiting)
                     waiting = []
         except Exception:
             if waiting:
                 yield _joined(waiting)
             raise
+
+    def _warn_of_strangers(self) -> None:
+        """Warns once of each node that has joined too late for `deploy.population`, and so is never asked."""
+        asker = self._session.asker
+        if self._members is not None and (strangers := asker.known() - self._members):
+            self._members |= strangers
+            what = f"record: the run began without {asker.listed(strangers)}, and does not ask later nodes to train"
+            messages.warn(messages.DoubtfulTraining, what, "Begin a new run that waits for all nodes")
 
     def _is_of_sizes(self, population: Population | Source) -> bool:
         """Whether this is a population of `deploy.population`, which knows only the nodes that are connected."""
