@@ -57,7 +57,7 @@ def with_certificate(context: ssl.SSLContext, where: str, option: str, files: tu
 
 
 def demanding_certificates(context: ssl.SSLContext, where: str, authority: File) -> ssl.SSLContext:
-    """Lets a server's context admit only members whose certificates are signed by one in a PEM file, or are in it."""
+    """Lets a server's context admit only members whose certificates are signed by one in a PEM file."""
     try:
         context.load_verify_locations(_files.located(authority))
     except (OSError, TypeError) as error:

@@ -130,7 +130,11 @@ class Asker:
         who = self.listed([client])
         if report is None:
             has_noise = request and request.offer and request.work[_works.SHAPES :].startswith(_works.NOISE[True])
-            report = _notes.Report(warnings=[_NOT_COMPARED] if has_noise else [])
+            if has_noise and client not in self._answering:
+                tell(
+                    f"{who} has not compared its noise; it has an earlier jfed, or the transport drops `Request.offer`"
+                )
+            return
         if report.columns and not self.columns:
             self.columns, self._has_columns = report.columns, client
         places = f"at {self.listed([self._has_columns])}", f"at {who}"
@@ -144,13 +148,6 @@ class Asker:
     def _tell_silent(self, clients: Collection[int]) -> None:
         if clients:
             tell(f"no answer from {self.listed(clients)}; the round goes on without")
-
-
-_NOT_COMPARED = messages.Doubt(
-    messages.DoubtfulTraining.__name__,
-    "Its amount of noise was not compared with the server's. Update its jfed, and let the transport deliver "
-    "`Request.offer`.",
-)
 
 
 def listed(clients: Collection[int], names: Sequence[str] | None) -> str:

@@ -51,9 +51,9 @@ def listen(
       timeout: the seconds to wait for them.
       tls: the PEM files `(certificate, private key)` of this server, or an `ssl.SSLContext`. Nodes without TLS are then
         turned away. By default messages are not encrypted.
-      authority: with `tls`, the PEM file of the authority that has signed a certificate for each node, or with all
-        of these. A node can then join only as the client that the common name of its `credential` says: its name, or
-        without `names` its number. By default, whoever has the `authkey` can join as any client.
+      authority: with `tls`, the PEM file of the authority that has signed a certificate for each node. A node can
+        then join only as the client that the common name of its `credential` says: its name, or without `names` its
+        number. By default, whoever has the `authkey` can join as any client.
       names: those of the clients 0, 1, ..., for certificates and messages; no other client can then join.
 
     Yields:

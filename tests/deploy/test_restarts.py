@@ -52,6 +52,12 @@ def test_a_change_of_any_saved_array_is_noticed():
             _memory.read([x - (i == place) for i, x in enumerate(arrays)], FIRST)
 
 
+def test_only_an_equal_request_repeats_another():
+    one, offer = request(1, 1)._replace(arrays=[np.zeros(2)]), _notes.Offer()
+    others = [one._replace(**change) for change in ({}, {"arrays": [np.ones(2)]}, {"number": 66}, {"used": 0})]
+    assert [_memory.digest(other, offer) == _memory.digest(one, offer) for other in others] == [True] + 3 * [False]
+
+
 NOISY = fedavg(privacy.private_examples(WORK, clip=1.0, noise=0.01, batch_size=2))
 
 
@@ -82,6 +88,13 @@ def test_a_round_that_a_restarted_server_repeats_gets_the_same_update_and_costs_
     nodes.nodes = deploy.Here([again])
     assert [row["round"] for row, _ in recorded(tmp_path / "run", NOISY, nodes, rounds=3)] == [1, 2, 3]
     assert [np.array_equal(*pair) for pair in itertools.pairwise(updates)] == [False, True, False]
+
+
+@pytest.mark.slow
+def test_a_file_that_is_lost_after_the_server_has_died_renews_no_budget(tmp_path):
+    list(recorded(tmp_path / "run", NOISY, deploy.Here([with_budget().alike(ROWS[0], client=0)]), rounds=2))
+    with pytest.raises(ValueError, match="its memory lacks what it has spent of its privacy budget after round 2"):
+        list(recorded(tmp_path / "run", NOISY, deploy.Here([with_budget().alike(ROWS[0], client=0)]), rounds=4))
 
 
 @pytest.mark.slow
