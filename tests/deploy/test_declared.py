@@ -99,7 +99,7 @@ def trained(make, nodes, clients=CLIENTS):
 
 
 def test_the_noise_for_each_size_is_compared_and_a_transport_that_drops_the_offer_is_named(capfd):
-    strong, weak = (fedavg(dp_sgd(noise=lambda size, x=x: jax.numpy.array([2.0, x])[size // 50])) for x in (2.0, 1.0))
+    strong, weak = (fedavg(dp_sgd(noise=lambda size, x=x: jax.numpy.array([3.0, x])[size // 50])) for x in (2.0, 1.0))
     nodes = deploy.here(weak, PARAMS, CLIENTS)
     with pytest.raises(ValueError, match=r"node 1: .* for its 50 rows \(2 there and 1 here\)"):
         trained(strong, nodes)
