@@ -102,10 +102,10 @@ def test_a_node_joins_only_as_the_client_of_its_certificate(names, tmp_path, cap
         options = {"tls": server, "authority": authority[0], "names": names}
         with deploy.listen(address, authkey=KEY, nodes=1, timeout=10, **options) as nodes:
             with pytest.raises(ValueError, match=f"has the common name '{own[1]}', and not '{own[0]}'"):
-                join(0, credentials[1])
+                threads.submit(join, 0, credentials[1]).result(10)
             for client, credential in ((0, None), (0, unsigned), (1, expired)):
                 with pytest.raises(ValueError, match="needs a node's credential= to be a valid certificate"):
-                    join(client, credential)
+                    threads.submit(join, client, credential).result(10)
             assert list(nodes.rows()) == [0]
             second = threads.submit(join, 1, credentials[1])
             nodes.wait_for(2, 10)
