@@ -22,6 +22,7 @@ _COMMANDS = {
     "predict": "predict",
     "profile": "profile",
     "report": "write_report",
+    "site": "site",
 }  # their functions
 _SOON = 0.5  # seconds until a comparison says that it starts; later the import of JAX keeps other threads waiting
 _USAGE = """jfed simulates federated, decentralised and distributed learning in JAX. Try:
@@ -32,6 +33,7 @@ _USAGE = """jfed simulates federated, decentralised and distributed learning in 
 commands:
   quickstart   trains 1000 clients on images that come with jfed
   compare      compares methods over seeds, with a table, a figure and a page
+  site         takes part in a deployed study with this machine's table
   list         shows the methods, models, data sets and all else that has a name
   predict      predicts the rows of a table with a model that a comparison kept
   report       writes a page of one or more run folders, side by side

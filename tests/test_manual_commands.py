@@ -27,11 +27,12 @@ def of_kind(*names):
 
 
 TABLES = [case for case in manual.rehearsed(COMMANDS) if case.values[1].split()[0] in ("compare", "profile")]
+TABLES = [case for case in TABLES if "--listen" not in case.values[1]]  # which deploy/test_study_processes.py runs
 
 
 def test_no_command_is_left_out():
     assert {line.split()[0] for _, line in COMMANDS} == {
-        *("check", "compare", "profile", "report"),
+        *("check", "compare", "profile", "report", "site"),
         *("fine_tune_lm", "fine_tune_classifier", "diloco"),
     }
     assert len(COMMANDS) > 50 and OF_RESULTS

@@ -197,7 +197,7 @@ def test_the_code_of_scaling_out_runs():
 
 @pytest.mark.slow
 def test_the_files_of_deployment_run_as_they_stand(tmp_path):
-    page = (HOUSE / "docs" / "deployment.md").read_text()
+    page = (HOUSE / "docs" / "nodes.md").read_text()
     simulation, server, node, _, here = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -227,7 +227,7 @@ def test_the_files_of_deployment_run_as_they_stand(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_the_private_deployment_runs_as_it_stands(tmp_path):
-    page = (HOUSE / "docs" / "deployment.md").read_text()
+    page = (HOUSE / "docs" / "nodes.md").read_text()
     simulation, _, _, private, _ = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (tmp_path / "simulation.py").write_text(simulation)
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -280,7 +280,7 @@ def test_no_other_page_has_code_that_is_not_run():
     with_code = {page.name for page in manual.PAGES if "```python" in page.read_text()}
     assert with_code == {
         *("README.md", "one_round.md", "compare.md", "your_model.md", "many_devices.md", "methods.md"),
-        *("contributing.md", "privacy.md", "scale_out.md", "deployment.md", "pretrained.md", "slow_links.md"),
+        *("contributing.md", "privacy.md", "scale_out.md", "nodes.md", "pretrained.md", "slow_links.md"),
         *("accelerators.md", "transforms.md"),
         "own_step.md",  # which runs in parallel/test_own_step.py
         "language_models.md",  # which runs in experiment/test_own_strategies.py

@@ -19,6 +19,7 @@ WARNINGS = 1  # jfed_warnings.json
 CHOICES = 1  # jfed_choices.json
 RULES = 1  # of a table; a later format adds the key "format"
 ENCODING = 1  # encoding.json; a later format adds the key "format"
+STUDY = 1  # study.json, and the requests of a study
 EXAMPLES = 1  # the manifest of `data.save_memory_mapped`
 SNAPSHOT = 1  # the header of a Python state within a checkpoint
 ADAPTER = 1  # "jfed_format" in the metadata of its safetensors

@@ -71,7 +71,8 @@ class Processes:
           ValueError: if a node refuses, and no other has answered in this run or is left.
         """
         if requests:
-            self._say.now_and_then(f"round {next(iter(requests.values())).round + 1}")
+            if (first := next(iter(requests.values()))).number:
+                self._say.now_and_then(f"round {first.round + 1}")
             if not self._members.lines:
                 self._say("all nodes are gone; waiting for one")
                 self._members.wait_for(1, timeout)
@@ -99,7 +100,10 @@ class Processes:
         deadline, members = time.monotonic() + timeout, self._members
         with members.changed:
             while (here := len(members.lines)) < nodes:
-                self._say(f"waiting for {nodes} nodes, {here} {'is' if here == 1 else 'are'} here")
+                wanted = (
+                    "the first node" if nodes == 1 else f"{nodes} nodes, {here} {'is' if here == 1 else 'are'} here"
+                )
+                self._say(f"waiting for {wanted}")
                 if not members.changed.wait(max(deadline - time.monotonic(), 0.0)):
                     absent = {*range(len(self.names or ()))} - members.lines.keys()
                     raise ValueError(

@@ -18,7 +18,7 @@ from jfed import _machine, _marks, clients, messages
 from jfed._axis import as_bits, from_bits
 from jfed._cpu import _cores
 from jfed._jax.equality.content import summary
-from jfed._programs import _frozen
+from jfed._programs import _fixed, _frozen
 from jfed._training import _keys, _optimizer
 from jfed._training._influence import OwnNoise
 from jfed._training._keys import portable
@@ -210,7 +210,7 @@ def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Close
     inputs = strong[0]._replace(examples=rows), strong[1]
     of_rows = set(map(id, jax.tree.leaves(rows)))
     # On an accelerator, DP-SGD has other operations for the same result. A node does not know how old a run is.
-    with jax.default_device(_machine.cpu()), _former.applies(False):
+    with jax.default_device(_machine.cpu()), _former.applies(False), _fixed.none():
         program = jax.make_jaxpr(one_step)(*inputs)
     return program, [id(x) in of_rows for x in jax.tree.leaves(inputs)]
 

@@ -260,6 +260,10 @@ class Node:
         self._waiting = waiting
         return reply
 
+    def _kept(self) -> dict[str, Tree]:
+        """Its part of the client state after its last answer, by the fields of `FederatedState`."""
+        return restored(self._memory.states[-1][1], self._remembered)
+
     def _accept(self, one: Asked, frozen: str) -> None:
         """Raises a `ValueError` unless the server's frozen model is this node's."""
         with self.compiling():

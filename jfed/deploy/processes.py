@@ -140,7 +140,8 @@ def run_node(
         if message.value == _wire.OFFERED:
             return _wire.reply_to_offer(message)
         request = _wire.request_in(message)
-        say.now_and_then(f"round {request.round + 1}")
+        if request.number:  # and so belongs to a round
+            say.now_and_then(f"round {request.round + 1}")
         try:
             if file is None:  # a stand-in may have got its terms only now
                 check_without_file(node, "run_node")

@@ -165,6 +165,13 @@ def check(arguments: Sequence[str]) -> None:
     script.as_script(main)
 
 
+def site(arguments: Sequence[str]) -> None:
+    """Takes part in a deployed study."""
+    from jfed.experiment._study import command  # which loads modules that other commands do not need
+
+    command.main(arguments)
+
+
 def write_report(arguments: Sequence[str]) -> int:
     """Writes the page of some runs; returns the exit code."""
     options, runs, words = [], [], iter(arguments)

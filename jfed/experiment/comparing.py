@@ -35,6 +35,7 @@ from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
+from jfed.report import _doubts
 from jfed.report._numbers import known_order
 from jfed.report._orders import OF_ATTACKS, base_of
 from jfed.run.client_state import parsed
@@ -205,6 +206,7 @@ def compare(
         corpora.warn_of_shards(design.sources(None))
     options |= {"settings": settings, "seeds": seeds, "metric": metric, "last": last}
     options |= {"out": out, "resume": resume, "track": track}
+    design, options = _for_sites(design, options)
     doubts += messages.doubts_of((train, test))
     with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
         job = _jobs.of_options(options.get("job"), options.get("seed"))
@@ -216,10 +218,14 @@ def compare(
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         is_dry = _dry_run.is_asked(options.get("dry_run"))
         resumed = target.folder if target.resumes and not _is_on(options, "retrain_changed") else None
-        workloads = _planning.workloads_of(design, options, resumed, validates=validates, is_dry=is_dry)
-        with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
-            with _choices.using(target.choices()), _hardware.absent(_dry_run.accelerator_of(options.get("dry_run"))):
-                return _compared(design, options, workloads, target, doubts)
+        with _serving(design, options, target) as sites:
+            workloads = _planning.workloads_of(
+                design, options, resumed, validates=validates, is_dry=is_dry, sites=sites
+            )
+            absent = _hardware.absent(_dry_run.accelerator_of(options.get("dry_run")))
+            with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
+                with _choices.using(target.choices()), absent:
+                    return _compared(design, options, workloads, target, doubts)
 
 
 compare.__doc__ = f"{inspect.cleandoc(compare.__doc__ or '')}\n\n{table()}"
@@ -242,6 +248,9 @@ def _compared(
             design, cells = as_stored
         goal, orders = _goal(cells, options, workloads.protocol)
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
+    seeds = _jobs.number_of_seeds(job, options["seeds"])
+    if workloads.sites is not None:
+        workloads.sites.planned(cells, seeds)
     if target.only_plans:
         return cast(report.Comparison, None)
     if _dry_run.is_asked(options.get("dry_run")):
@@ -250,7 +259,6 @@ def _compared(
     if _is_on(options, "debug"):
         _debugging.debug(cells)
         return cast(report.Comparison, None)
-    seeds = _jobs.number_of_seeds(job, options["seeds"])
     shared = collections.ChainMap(*design.settings.values(), design.shared)
     chosen = _jobs.chosen(job, cells, seeds)
     with _processes.apart():
@@ -309,8 +317,31 @@ def _compared(
     if is_first:
         _local_only.hint(design, cells, [task.traced.tested for task in tasks.values()], whole.folder)
     _running.run(whole, call, plans, runs)
+    for place, run in runs.items() if workloads.sites is not None else ():
+        with _doubts.kept(run.folder, writer=run.writer):
+            workloads.sites.deliver(cells[place], run.folder, seeds)
     with _stopwatch.doing("saving"):
         return _running.gathered(whole, call)
+
+
+def _for_sites(design: Design, options: Values) -> tuple[Design, Values]:
+    """Lets a deployed study test at each site, keep its models for them, and resume whenever its server starts."""
+    if "listen" not in options:
+        if odd := options.keys() & {"credentials", "timeout"}:
+            raise ValueError(f"compare({min(odd)}=...): it is for a deployed study. Give listen too, or leave it out.")
+        return design, options
+    has_folder = (options["out"].folder if isinstance(options["out"], _target.Target) else options["out"]) is not None
+    design = design._replace(shared={"tests": "clients"} | design.shared)
+    return design, {"keep_models": True} | options | {"resume": has_folder}
+
+
+def _serving(design: Design, options: Values, target: _target.Target) -> contextlib.AbstractContextManager:
+    """The sites of a deployed study, or None."""
+    if "listen" not in options:
+        return contextlib.nullcontext()
+    from jfed.experiment._study import connection  # which loads modules that a simulation does not need
+
+    return connection.serving(design, options, target)
 
 
 def _with_patience(design: Design, options: Values) -> Values:

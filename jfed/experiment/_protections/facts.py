@@ -74,7 +74,8 @@ def _budget(cell: Cell, declaration: _declaration.Declaration) -> Facts:
         clip = "adaptive clipping (its first round only measures norms)"
     uncovered = ["test and validation data", "losses, counts and other files beside the model"]
     uncovered += ["the names of columns and the set of classes, which count as public"]
-    uncovered += ["anyone who knows the seed"] * ("secret" not in cell.probes)
+    uncovered += ["anyone who knows the seed"] * ("secret" not in cell.probes and cell.workload.sites is None)
+    uncovered += ["the scores that sites report"] * (cell.workload.sites is not None)
     uncovered += ["what the server sees"] * (budget.kind == "central")
     uncovered += ["attackers"] * (cell.threat is not None and "attack" in cell.threat.names)
     if getattr(mechanism.sampler, "capacity", None) is None:

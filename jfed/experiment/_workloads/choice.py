@@ -19,6 +19,7 @@ from jfed.experiment._workloads import (
     parties,
     protocol,
     server_data,
+    sites,
     words,
 )
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -62,6 +63,7 @@ class Workloads:
     Attributes:
       protocol: the one that the call names, if any.
       prior: what a kept model or earlier runs have decided about its data.
+      sites: those of a deployed study, or None.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Workloads:
         validates: bool = False,
         tests: bool = True,
         is_dry: bool = False,
+        sites: Any = None,
     ):
         """Reads nothing yet.
 
@@ -85,6 +88,7 @@ class Workloads:
           validates: whether validation data choose the round.
           tests: False if nothing is evaluated, so that the data need no test part.
           is_dry: whether nothing is run.
+          sites: as in `Workload`; they give the data.
         """
         self.protocol = protocols.named(call["protocol"]) if "protocol" in call else None
         self._call, self._validates, self._tests = call, validates, tests
@@ -93,6 +97,7 @@ class Workloads:
         self._arguments = set().union(*map(_by_name.taken_by, levels))
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
         self._is_dry, self._prior_of, self.prior = is_dry, prior_of, prior_of(None)
+        self.sites = sites
         self._is_split = all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         reserve_devices(settings)
@@ -111,7 +116,9 @@ class Workloads:
             convex.check_call(call)
             call = call | {"for_problem": True}
         given = {name: x for name, x in call.items() if x is not None or name == "train"}
-        if not self._is_convex and corpora.is_corpus(given, self._models):
+        if self.sites is not None:
+            data = self.sites.data(call)
+        elif not self._is_convex and corpora.is_corpus(given, self._models):
             data = corpora.read(given, self._models)
         else:
             data = protocol.read(self.protocol, call["train"], call.get("test"), call)
@@ -283,6 +290,8 @@ class Workloads:
         request, at_server = server_data.held_out(request)
         if isinstance(request.options["train"], Workload):
             workload = _ready_made(request)
+        elif request.data.sites is not None:
+            workload = sites.workload(request)
         elif request.data.text is not None:
             workload = text.workload(request, merges_lora=self._merges_lora())
         elif request.values.get("devices") is not None:

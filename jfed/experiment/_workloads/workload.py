@@ -173,6 +173,7 @@ class Workload:
       origin: says which model `start` returns, if that has been trained before.
       at_end: `(run, params) -> results or None`, which all processes of a run call after its last round.
       at_server: the examples that the option `server_data` has taken from the clients.
+      sites: those of `experiment/_study` that hold its examples, if it has only placeholders.
     """
 
     clients: Clients
@@ -211,6 +212,7 @@ class Workload:
     origin: Origin | None = None
     at_end: Callable | None = None
     at_server: Tree = None
+    sites: Any = None
 
     def functions(self) -> tuple[Any, ...]:
         """What its methods trace, and so need to trace only once."""

@@ -179,8 +179,13 @@ def _in_common(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 
 def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+    return [f"{name} was {old!r}, is {new!r}" for name, (old, new) in changed_values(was, now).items()]
+
+
+def changed_values(was: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """Both values of each entry in which two configs differ, by its path."""
     was, now = _flat(dict(was)), _flat(dict(now))
-    return [f"{n} was {was.get(n)!r}, is {now.get(n)!r}" for n in {**was, **now} if _differ(was.get(n), now.get(n))]
+    return {name: (was.get(name), now.get(name)) for name in {**was, **now} if _differ(was.get(name), now.get(name))}
 
 
 def _differ(was: Any, now: Any) -> bool:

@@ -33,7 +33,7 @@ def designed(
     return design, options | {"train": train, "test": shared.get("test")}
 
 
-def workloads_of(design: Design, options: Values, resumed: Path | None = None, **flags: bool) -> Workloads:
+def workloads_of(design: Design, options: Values, resumed: Path | None = None, **flags: Any) -> Workloads:
     """The workloads for the results of `designed`, and the folder of runs to resume; the flags are `Workloads`'s."""
     settings, prior_of = list(_routing.shared_options(design).values()), _priors.of_settings(design, resumed)
     return Workloads(options, settings, design.levels, prior_of=prior_of, **flags)

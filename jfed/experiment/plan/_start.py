@@ -14,6 +14,7 @@ from jfed import _unread, messages, tree
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.experiment import _described, kept
+from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.workload import Origin, Workload
 from jfed.experiment.cell import Cell
@@ -80,6 +81,11 @@ def encoding_of(source: Any) -> encoding.Encoding:
     if not _is_kept(source):
         return source.encoding if isinstance(source, kept._Start) else encoding.Encoding()
     return encoding.read(seed_folder(_folder_of(_files.stored(source)), 0))
+
+
+def blueprint_of(source: Any) -> Blueprint | None:
+    """How a kept model to start from is built, if its folder says so."""
+    return kept.read_blueprint(seed_folder(_folder_of(_files.stored(source)), 0)) if _is_kept(source) else None
 
 
 def _is_kept(source: Any) -> bool:

@@ -1,7 +1,8 @@
 """Finds the float hyperparameters of a cell that can be arguments of its program, which then serves all their values.
 
 A Python float becomes a part of a program, and an array an argument; see `_programs/_executables`. Only jfed's own
-functions get arrays in place of floats, since a user's may do with a float what it cannot do with an array.
+functions get arrays in place of floats, since a user's may do with a float what it cannot do with an array. A
+deployed study has no such arguments, since server and sites compare their programs.
 """
 
 import math
@@ -25,12 +26,13 @@ class Floats(NamedTuple):
 def of_work(cell: Cell) -> Floats:
     """Those of the local training that `compare` makes, which all methods can take as arrays."""
     is_recipe = getattr(cell.work, "func", cell.work) in (_recipe.plain_sgd, _recipe.sgd)
-    return Floats(_taken_by(cell.work, cell) if is_recipe else frozenset())
+    return Floats(_taken_by(cell.work, cell) if is_recipe and cell.workload.sites is None else frozenset())
 
 
 def of_cell(cell: Cell) -> Floats:
     """Adds those of the method, unless its function needs their values, as for a shape, or warns of them."""
-    names = _taken_by(cell.method, cell) if _by_name.is_of_jfed(cell.method) else frozenset()
+    takes_arrays = _by_name.is_of_jfed(cell.method) and cell.workload.sites is None
+    names = _taken_by(cell.method, cell) if takes_arrays else frozenset()
 
     def make(values: dict[str, jax.Array]) -> None:
         cell.with_values(values).made()

@@ -97,6 +97,10 @@ class Keeper:
             gathered()
             return
         parts = self._parts._replace(global_model=lambda *_: gathered())
-        kept.write(self._run.folder, parts, self._cell.declared, state, self._population)
+        population, sites = self._population, self._cell.workload.sites
+        if sites is not None and parts.algorithm.personal is not None:
+            sites.keep_personal(parts.algorithm, state)
+            population = population._replace(size=population.size[:0])  # whose models only their sites have
+        kept.write(self._run.folder, parts, self._cell.declared, state, population)
         kept.write_blueprint(self._run.folder, self._cell.blueprint)
         encoding.write(self._run.folder, self._cell.workload.encoding)

@@ -158,6 +158,8 @@ class Seeds:
         cell, goal = self._cell, self._goal
         _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
         examples = place(self._room.padded(*cell.clients.of_seed(seed)))
+        if cell.workload.sites is not None:
+            examples = examples._replace(trained_on=cell.workload.sites.begin(cell, seed, examples.trained_on))
         start = start_of(cell, self._parts, seed)
         if start.state_of is None:
             start = _Start(*place((start.params, secret.key_of(own) if "secret" in cell.probes else start.key)))

@@ -34,7 +34,8 @@ def contents(read: Data) -> dict[str, Any]:
         for name, role, count in read.parts
         if name != "."
     ]
-    of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in parts.items() if read.classes}
+    labelled = parts if read.classes and read.sites is None else {}
+    of_classes = {name: _by_class(examples_of(part), len(read.classes)) for name, part in labelled.items()}
     of_clients = {name: np.asarray(part.size) for name, part in parts.items() if isinstance(part, Population)}
     for kind, names, counts in (("classes", read.classes, of_classes), ("clients", read.clients, of_clients)):
         counts = {part: x for part, x in counts.items() if len(x) >= len(names)}
@@ -60,7 +61,9 @@ def text(read: Data) -> str:
     for kind in ("classes", "clients"):
         named = ", ".join(f"{one['name']!r} ({one.get('train', 0):,})" for one in summary[kind][:_MOST_NAMES])
         more = ", ...; data.json has all" if len(summary[kind]) > _MOST_NAMES else ""
-        if named:
+        if named and kind == "classes" and read.sites is not None:
+            lines.append(f"  {len(read.classes)} classes: {_listed(read.classes)}")
+        elif named:
             counted = "labels" if kind == "classes" else "examples"
             lines.append(
                 f"  {len(summary[kind])} {kind}, with their {'' if is_share else 'training '}{counted}: {named}{more}"

@@ -39,6 +39,7 @@ class Data(NamedTuple):
     ignores_zero: bool = False  # whether the value 0 of masks is no label, so that no class is the background
     has_name_of_kit: bool = False  # whether `name` is that of the kit's data set, and not one of the user's
     text: Text | None = None  # of a corpus
+    sites: Any = None  # as in `Workload`
     are_read: bool = False  # whether arrays came from a reader, a user's file or a given partition
     feature_names: Sequence[str] = ()  # of a table, as in `data.Table`
     parties: Mapping[str, Sequence[str]] = {}  # the columns of each, if they have a file each

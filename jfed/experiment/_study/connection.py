@@ -1,0 +1,91 @@
+"""Connects the server of a study and its sites: by TLS with a certificate for each, or by a key that all share."""
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from jfed import _validate, deploy, messages
+from jfed._storage import _files
+from jfed.experiment._by_name import Values
+from jfed.experiment._study import first_exchange, terms
+from jfed.experiment._study.server import Sites
+from jfed.experiment.folder._target import Target
+from jfed.experiment.options import OPTIONS
+from jfed.experiment.plan._design import Design
+
+KEY = "JFED_KEY"
+_AUTHORITY, _SERVER = "authority", "server"  # the names of their files among the credentials
+_SHORTEST_KEY = 16
+
+
+@contextlib.contextmanager
+def serving(design: Design, options: Values, target: Target) -> Iterator[Any]:
+    """Yields the sites of a comparison that has the option `listen`; they end with the block, unless it fails."""
+    listen, timeout = options["listen"], options.get("timeout", OPTIONS["timeout"].default)
+    terms.check_options(design, options)
+    if hasattr(listen, "planned"):  # a site plans its own cells
+        yield listen
+        return
+    _validate.positive("compare", "timeout", timeout, "600 seconds is the default")
+    if target.folder is None:
+        raise ValueError("compare(listen=..., out=None): a server that restarts must find its run. Give `out`.")
+    names, declared = list(terms.files_of(options["train"])), first_exchange.declared_by(design, options)
+    if declared is None and terms.is_private(design):
+        raise ValueError(
+            "compare(listen=..., privacy=...): the budget would not cover the categories and moments that sites send "
+            "for the encoding. Give public_data=FILE, a table with the same columns."
+        )
+    if hasattr(listen, "exchange"):
+        yield Sites(listen, names, target.folder, timeout, declared)
+        return
+    address, credentials = address_of("compare(listen", listen), options.get("credentials")
+    keys: Values = {"authkey": _key(credentials)}
+    if credentials is not None:
+        keys |= {"tls": _files_of(credentials, _SERVER), "authority": _file(credentials, f"{_AUTHORITY}.pem")}
+    messages.note(f"listening at {listen} for {', '.join(names)}")
+    with deploy.listen(address, nodes=1, timeout=timeout, names=names, **keys) as nodes:
+        yield Sites(nodes, names, target.folder, timeout, declared)
+
+
+def take_part(site: Any, server: str, credentials: str | None, timeout: float) -> None:
+    """Lets a `Site` answer the server at `host:port` until the study ends."""
+    keys: Values = {"authkey": _key(credentials)}
+    if credentials is not None:
+        keys |= {"tls": _file(credentials, f"{_AUTHORITY}.pem"), "credential": _files_of(credentials, site.name)}
+    deploy.run_node(site, address_of("site(--server", server), timeout=timeout, **keys)
+
+
+def address_of(where: str, text: Any) -> tuple[str, int]:
+    """Reads `host:port`."""
+    host, _, port = str(text).rpartition(":")
+    if not (host and port.isdecimal() and 0 < int(port) < 2**16):
+        raise ValueError(f"{where}={text!r}): give a host and a port, as in 127.0.0.1:5005.")
+    return host.strip("[]"), int(port)
+
+
+def _key(credentials: str | os.PathLike | None) -> bytes:
+    """The key that both sides prove. Beside certificates, which prove who each side is, it is no secret."""
+    if credentials is not None:
+        return hashlib.sha256(b"jfed study").digest()
+    key = os.environ.get(KEY, "").encode()
+    if len(key) < _SHORTEST_KEY:
+        raise ValueError(
+            f"the sites of a study must prove who they are. Give --credentials FOLDER, or set {KEY} to the same secret "
+            f"of at least {_SHORTEST_KEY} characters on all machines."
+        )
+    messages.note("Messages are not encrypted, and any site can join as another. Give --credentials FOLDER for TLS.")
+    return key
+
+
+def _files_of(credentials: str | os.PathLike, name: str) -> tuple[Path, Path]:
+    return _file(credentials, f"{name}.pem"), _file(credentials, f"{name}.key")
+
+
+def _file(credentials: str | os.PathLike, name: str) -> Path:
+    path = _files.located(credentials) / name
+    if not path.is_file():
+        raise ValueError(f"--credentials {credentials}: it has no {name}. The page on deployment shows how to make it.")
+    return path

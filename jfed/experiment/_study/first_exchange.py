@@ -1,0 +1,104 @@
+"""The server's side of the first exchange, in which a study agrees on its encoding and its sizes."""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+
+from jfed import data
+from jfed.data._tables import _sites
+from jfed.data.table import Rules
+from jfed.experiment._by_name import Values
+from jfed.experiment._study import agreement, wire
+from jfed.experiment._study.agreement import Agreement
+from jfed.experiment._study.wire import Json
+from jfed.experiment._workloads.data import tables
+from jfed.experiment._workloads.data.record import Data
+from jfed.experiment.options import of_reader
+from jfed.experiment.plan import _start
+from jfed.experiment.plan._design import Design
+
+AskAll = Callable[[str, Json], list[Json]]
+"""`(work, header) -> the answer of each site`, in the order of their clients."""
+
+
+class Encoding(NamedTuple):
+    """The fields of an `Agreement` that say what its rows mean."""
+
+    rules: Rules
+    task: Literal["classes", "regression"]
+    scaling: Json
+
+
+def reader_options(options: Values) -> Values:
+    """Those of `data.read_table` among the options of a study."""
+    own = tables.with_columns(
+        {name: options.get(name) for name in of_reader("table") if name not in ("task", "download")}
+    )
+    if "label" not in own:
+        raise ValueError("compare(listen=...): name the column to predict, as in label=COLUMN.")
+    if "client" in own:
+        raise ValueError(f"compare(client={own['client']!r}): each site is a client. Name that column in leave_out.")
+    return own
+
+
+def declared_by(design: Design, options: Values) -> Encoding | None:
+    """The encoding of the model from which a study starts, or else of its public table; None if it has neither."""
+    start = design.shared.get("start_from")
+    rules, blueprint = _start.encoding_of(start).rules, _start.blueprint_of(start)
+    if rules is not None and blueprint is not None:
+        scaling = {"inputs": blueprint.inputs, "targets": blueprint.targets}
+        return Encoding(rules._replace(client=None), "classes" if rules.classes else "regression", scaling)
+    public = options.get("public_data")
+    if public is None:
+        return None
+    if not isinstance(public, str | os.PathLike) or public == "test":
+        raise ValueError("compare(listen=..., public_data=...): the test rows stay at the sites. Give a file.")
+    table = data.read_table(public, **reader_options(options))
+    whole = tables.as_data(table, None, options.get("task"), by_client=False)
+    return _encoding_of(whole)._replace(scaling=agreement.scaling([agreement.moments(whole.train, whole.kind)], [1]))
+
+
+def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, task: str | None) -> Agreement:
+    """Asks the sites for what the agreement needs.
+
+    Args:
+      ask_all: sends a request to all sites.
+      sites: their names.
+      declared: the result of `declared_by`; the sites then send only their numbers of rows.
+      task: the option of that name.
+
+    Returns:
+      The agreement, whose encoding is that of the pooled table unless it is declared.
+    """
+    described = ask_all(wire.DESCRIBE, {"sites": sites, "is_declared": declared is not None})
+    rows, test_rows = ([int(own[name]) for own in described] for name in ("rows", "test_rows"))
+    if any(test_rows) and not all(test_rows):
+        having, lacking = sites[int(np.argmax(test_rows))], sites[test_rows.index(0)]
+        raise ValueError(f"site {having!r} has a test file, and site {lacking!r} has none. Give all sites one `test`.")
+    encoding = declared
+    if encoding is None:
+        summaries = {site: own["summary"] for site, own in zip(sites, described, strict=True)}
+        encoding = _encoding_of(_without_rows(summaries, task))
+        moments = ask_all(wire.MEASURE, {"rules": encoding.rules._asdict(), "task": encoding.task})
+        encoding = encoding._replace(scaling=agreement.scaling(moments, rows))
+    return Agreement(sites, rows, test_rows if any(test_rows) else [], *encoding, is_declared=declared is not None)
+
+
+def _encoding_of(whole: Data) -> Encoding:
+    assert whole.rules is not None
+    return Encoding(whole.rules, "regression" if whole.kind == "regression" else "classes", {})
+
+
+def _without_rows(summaries: Mapping[str, Json], task: str | None) -> Data:
+    """What a comparison makes of the pooled table, from one row for each of its labels."""
+    rules = _sites.rules_of(summaries)
+    labels: Sequence[Json] = [own["labels"] for own in summaries.values()]
+    y: Any = np.array([0.5, 1.5], np.float32)
+    if rules.classes:
+        y = np.arange(len(rules.classes), dtype=np.int32)
+    elif all("whole" in own for own in labels):
+        y = np.unique([value for own in labels for value in own["whole"]]).astype(np.int32)
+    table = data.Table({"x": np.zeros((len(y), 1), np.float32), "y": y}, None, {}, rules.classes, [], {}, rules)
+    return tables.as_data(table, None, task, by_client=False)

@@ -1,0 +1,253 @@
+"""The sites of a study as its server sees them: a transport for `deploy.over` that also asks for their scores.
+
+Notation: N sites.
+"""
+
+import functools
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import deploy, messages
+from jfed._jax.programs import is_compiling
+from jfed._storage import _files, _formats
+from jfed.core import Algorithm, Population, Tree
+from jfed.deploy._request import Request, bounded
+from jfed.experiment import _described, kept
+from jfed.experiment._by_name import Values
+from jfed.experiment._study import agreement, first_exchange, states, terms, wire
+from jfed.experiment._study.agreement import Agreement
+from jfed.experiment._study.wire import Json
+from jfed.experiment._workloads.data.record import Data
+from jfed.experiment._workloads.evaluation import Evaluation, Means, with_root
+from jfed.experiment.cell import Cell
+from jfed.report._cells import seed_folder
+
+FILE = "study.json"
+_PAUSE = 0.5  # seconds before absent sites are asked again
+_TELLING = 30.0  # seconds that a server waits to tell sites why it fails
+
+
+class Sites:
+    """The sites of one call of `compare`.
+
+    Attributes:
+      agreement: once `data` has been called.
+      names: of clients 0, 1, ...
+      client_map: lets the sites train.
+    """
+
+    agreement: Agreement
+
+    def __init__(
+        self,
+        nodes: deploy.Nodes,
+        names: list[str],
+        folder: Path,
+        timeout: float,
+        declared: first_exchange.Encoding | None,
+    ):
+        """Takes the transport, the names of clients 0, 1, ..., the comparison's folder, and any declared encoding."""
+        self._nodes, self.names, self._file, self._timeout = nodes, names, folder / FILE, timeout
+        self._declared = declared
+        self._header: Json = {}  # of the present run
+        self._absent: set[int] = set()  # that have not come within the timeout, and are not waited for again
+        self.client_map = deploy.over(self, timeout=timeout)  # type: ignore[arg-type]
+
+    @property
+    def checksum(self) -> str:
+        """Of the agreement."""
+        return _described.checksum(self.agreement.as_json())
+
+    def data(self, options: Values) -> Data:
+        """The placeholders of the study, by the agreement in its folder or else by a first exchange."""
+        if self._file.exists():
+            self.agreement = self._stored()
+        else:
+            try:
+                self.agreement = first_exchange.agreed(self._ask_all, self.names, self._declared, options.get("task"))
+            except ValueError as error:
+                self._ask(wire.TELL, {"text": str(error)}, range(len(self.names)))
+                raise
+        share = options["test"] if isinstance(options["test"], float) else None
+        if bool(self.agreement.test_rows) != (share is None):
+            theirs = "a test file each" if self.agreement.test_rows else "no test files"
+            raise ValueError(f"compare(test=...): the sites have {theirs}. Give the same `test` on all machines.")
+        return self.agreement.placeholders(share, self)
+
+    def planned(self, cells: Sequence[Cell], seeds: int) -> None:
+        """Refuses cells that cannot run at the sites."""
+        terms.check_runs(cells, seeds)
+        terms.check_methods(cells)
+
+    def begin(self, cell: Cell, seed: int, placeholders: Population) -> Population:
+        """Announces a run, and returns the population to train on, which has sizes and no rows.
+
+        A study begins with all its sites. Later it goes on without those that refuse or stay away.
+        """
+        self._header = self._header_of(cell, seed)
+        if self._file.exists():
+            answers = self._gathered(wire.PREPARE, self._header, [])
+            self._warn_of_absent(answers, "it does not train until it is back", "Run `jfed site` there")
+        else:
+            self._ask_all(wire.PREPARE, self._header)
+            _files.write(self._file, wire.packed(self.agreement.as_json()).tobytes())
+        examples = jax.tree.map(lambda x: x[:0], placeholders.examples)
+        return Population(examples, 0 * placeholders.start, placeholders.size)
+
+    def exchange(self, requests: Mapping[int, Request], timeout: float) -> Mapping[int, Sequence[np.ndarray]]:
+        """Sends the requests of a round, each behind the header of its run."""
+        header = wire.packed(self._header)
+        return self._nodes.exchange(
+            {i: one._replace(arrays=[header, *one.arrays]) for i, one in requests.items()}, timeout
+        )
+
+    def evaluation(self, simulated: Evaluation) -> Evaluation:
+        """The evaluation that asks the sites. A traced program only checks a cell, and gets the simulated one."""
+        by_client, places, metrics = simulated.by_client, list[int](), list[str]()
+        last: list[Any] = [None, None, None]  # the state, the part and the scores that were asked for last
+        assert by_client is not None
+
+        def of_sites(state: Tree, part: Population, population: Population) -> Means:
+            if is_compiling():
+                return by_client(state, part, population)
+            if not metrics:
+                places.extend(states.places_read(lambda state: by_client(state, part, population), state))
+                metrics.extend(jax.eval_shape(lambda state: by_client(state, part, population), state))
+            if last[0] is not state or last[1] is not part:
+                last[:] = state, part, self._scores(state, places, part, metrics)
+            return last[2]
+
+        def means(state: Tree, part: Population, population: Population) -> Means:
+            if is_compiling():
+                return simulated.means(state, part, population)
+            return with_root(_over_sites(of_sites(state, part, population), np.asarray(part.size)))
+
+        return Evaluation(simulated.tested, means, of_sites)
+
+    def keep_personal(self, algorithm: Algorithm, state: Tree) -> None:
+        """Lets each site keep its personal model of a state, which the server cannot make."""
+        assert algorithm.personal is not None
+        places = states.places_read(functools.partial(_of_first_client, algorithm.personal), state)
+        answers = self._with_state(wire.KEEP, {}, state, places)
+        self._warn_of_absent(answers, "it has no personal model of the round that the table reports", "Train anew")
+
+    def deliver(self, cell: Cell, folder: Path, seeds: int) -> None:
+        """Sends the global model of each run in the folder of a cell to all sites, unless they keep personal ones."""
+        for seed in range(seeds if cell.made().algorithm.personal is None else 0):
+            arrays = kept.read_global(seed_folder(folder, seed) / kept.FILE)
+            header = self._header_of(cell, seed) | {"paths": list(arrays)}
+            answers = self._gathered(wire.KEEP, header, [np.asarray(x) for x in arrays.values()])
+            self._warn_of_absent(answers, "it has no final model", "Run the same two commands again")
+
+    def _header_of(self, cell: Cell, seed: int) -> Json:
+        run = {"method": cell.label, "setting": cell.setting, "seed": seed}
+        return {"agreement": self.agreement.as_json(), "run": run, "declared": terms.declared(cell)}
+
+    def _stored(self) -> Agreement:
+        _formats.check_file(self._file, _formats.STUDY)
+        try:
+            stored = agreement.from_json(_files.read_json(self._file))
+        except _files.MISFIT as error:
+            raise ValueError(f"{self._file} is damaged ({error!r}). Delete it; the sites then agree again.") from None
+        if stored.sites != self.names:
+            raise ValueError(f"compare(data): the study began with the sites {stored.sites}. Give another `out`.")
+        return stored
+
+    def _scores(self, state: Tree, places: list[int], part: Population, metrics: list[str]) -> Means:
+        """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
+        answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, state, places)
+        self._warn_of_absent(answers, "an evaluation lacks its scores", "Compare rounds by the columns of single sites")
+        of_sites = [answers.get(client, {}) for client in range(len(self.names))]
+        scores: Any = {name: np.array([own.get(name, np.nan) for own in of_sites], float) for name in metrics}
+        return scores
+
+    def _with_state(self, work: str, header: Json, state: Tree, places: list[int]) -> dict[int, Json]:
+        """Asks each site once, with its part of some leaves of a state."""
+        first = wire.packed(self._header | header | {"places": places})
+        return self._answers(work, {i: [first, *states.for_site(state, places, i)] for i in range(len(self.names))})
+
+    def _ask_all(self, work: str, header: Json) -> list[Json]:
+        """The answers of all sites; raises a `ValueError` if one refuses or does not come."""
+        answers = self._waited_for(work, header, [])
+        if refusals := self._dismissed(answers):
+            others = f" {len(refusals) - 1} more refuse too, and say why." * (len(refusals) > 1)
+            raise ValueError(refusals[0] + others)
+        if absent := [name for i, name in enumerate(self.names) if i not in answers]:
+            raise ValueError(
+                f"compare(listen=...): {_listed(absent)} did not join within {self._timeout:g} seconds. Run "
+                "`jfed site` there, or raise timeout."
+            )
+        return [answers[i] for i in range(len(self.names))]
+
+    def _gathered(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
+        """The answers of the sites that come in time, with a warning for each that refuses."""
+        answers = self._waited_for(work, header, arrays)
+        for refusal in self._dismissed(answers):
+            messages.warn(messages.DoubtfulTraining, refusal.rstrip("."), "The study goes on without it")
+        return answers
+
+    def _warn_of_absent(self, answers: Mapping[int, Json], result: str, fix: str) -> None:
+        for client, name in enumerate(self.names):
+            if client not in answers:
+                what = f"compare(listen=...): site {name!r} did not answer, so {result}"
+                messages.warn(messages.DoubtfulTraining, what, fix)
+
+    def _waited_for(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
+        """Asks until all sites have answered, one has refused before the study has begun, or the time is up."""
+        answers, deadline, shown = dict[int, Json](), time.monotonic() + self._timeout, set[int]()
+        left = set(range(len(self.names)))
+        while True:
+            answers |= self._ask(work, header, left, arrays)
+            left -= answers.keys()
+            is_refused = not self._file.exists() and any("refused" in answer for answer in answers.values())
+            if left <= self._absent or is_refused or time.monotonic() > deadline:
+                self._absent = left
+                return answers
+            if left != shown:
+                messages.note(f"waiting for {_listed([self.names[i] for i in sorted(left)])}")
+                shown = set(left)
+            time.sleep(_PAUSE)
+
+    def _dismissed(self, answers: Mapping[int, Json]) -> list[str]:
+        """Ends the sites that have refused, and returns their reasons."""
+        refusals = {i: str(answer["refused"]) for i, answer in answers.items() if "refused" in answer}
+        for client, text in refusals.items():
+            try:
+                self._ask(wire.TELL, {"text": text, "ends": True}, [client])
+            except ValueError:  # by which the site has ended
+                continue
+        return list(refusals.values())
+
+    def _ask(self, work: str, header: Json, clients: Any, arrays: Sequence[np.ndarray] = ()) -> dict[int, Json]:
+        return self._answers(work, dict.fromkeys(clients, [wire.packed(header), *arrays]))
+
+    def _answers(self, work: str, arrays: Mapping[int, list[np.ndarray]]) -> dict[int, Json]:
+        requests = {i: bounded(Request(work, own, 0, -1), wire.MOST_BYTES) for i, own in arrays.items()}
+        timeout = min(self._timeout, _TELLING) if work == wire.TELL else self._timeout
+        answers = {i: wire.first_of(answer) for i, answer in self._nodes.exchange(requests, timeout).items()}
+        return {i: answer for i, answer in answers.items() if answer is not None}
+
+
+def _of_first_client(personal: Callable, state: Tree) -> Tree:
+    return personal(state, 0)
+
+
+def _over_sites(each: Mapping[str, Any], sizes: np.ndarray) -> dict[str, Any]:
+    """The mean of each metric over the sites that have it, weighted by their examples, [N]."""
+    has_told = np.any([~np.isnan(x) for x in each.values()], 0)
+    if not has_told.any():  # a loss of NaN would mean divergence
+        return {name: np.nan for name in each if name != "loss"}
+    means = {}
+    for name, values in each.items():
+        counts = has_told if name == "loss" else ~np.isnan(values)  # AUC needs both classes at a site
+        means[name] = np.average(values[counts], weights=sizes[counts]) if counts.any() else np.nan
+    return means
+
+
+def _listed(names: Sequence[str]) -> str:
+    return f"site{'s' * (len(names) > 1)} {', '.join(map(repr, names))}"

@@ -1,0 +1,53 @@
+"""The two apps by which Flower runs a study; needs `pip install "jfed[flower]"`.
+
+Name them in the `pyproject.toml` of a Flower app, with the study's file on the server's machine:
+
+    [tool.flwr.app.components]
+    serverapp = "jfed.experiment.flower:server"
+    clientapp = "jfed.experiment.flower:client"
+
+    [tool.flwr.app.config]
+    config = "/path/of/study.yaml"
+
+The `--node-config` of each SuperNode has the options of `jfed site`: `config` and `name`, and if needed `data`, `test`,
+`out` and `private-scores`. So each site holds the terms of its own copy of the file, whatever app its SuperLink sends.
+"""
+
+from typing import Any
+
+from jfed import _machine
+from jfed.deploy import flower
+from jfed.experiment._study import command
+from jfed.experiment._study.site import Site
+from jfed.experiment.command import _compare
+
+__all__ = ["client", "server"]  # noqa: F822  `__getattr__` makes them
+
+_OF_SITE = ("config", "name", "data", "test", "out", "private-scores")
+
+
+def __getattr__(name: str) -> Any:
+    """Makes an app when Flower asks for it, so that this module can be imported without Flower."""
+    if name == "client":
+        return flower.client_app(_site)  # type: ignore[arg-type]
+    if name == "server":
+        app = _machine.optional("flwr.serverapp", "flower").ServerApp()
+        app.main()(_serve)
+        return app
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def _serve(grid: Any, context: Any) -> None:
+    """Runs `jfed compare --config FILE` with Flower's nodes as the sites."""
+    if not context.run_config.get("config"):
+        raise ValueError("flower: the app names no study. Give --run-config 'config=\"/path/of/study.yaml\"'.")
+    config = str(context.run_config["config"])
+    timeout = command.arguments_in(config).get("timeout", 600.0)
+    _compare({"config": [config], "listen": flower.nodes(grid, timeout=timeout)})
+
+
+def _site(context: Any) -> Site:
+    options = {name.replace("-", "_"): x for name, x in context.node_config.items() if name in _OF_SITE}
+    if not options.keys() >= {"config", "name"}:
+        raise ValueError('flower: this SuperNode names no site. Give --node-config \'config="FILE" name="NAME"\'.')
+    return command.site_of(shares_scores=not options.pop("private_scores", False), **options)
