@@ -21,19 +21,21 @@ from jfed.experiment._study import command
 from jfed.experiment._study.site import Site
 from jfed.experiment.command import _compare
 
-__all__ = ["client", "server"]  # noqa: F822  `__getattr__` makes them
-
 _OF_SITE = ("config", "name", "data", "test", "out", "private-scores")
 
 
 def __getattr__(name: str) -> Any:
-    """Makes an app when Flower asks for it, so that this module can be imported without Flower."""
+    """Makes an app when Flower asks for it, so that this module can be imported without Flower.
+
+    Flower looks for an assignment to the app's name in the source.
+    """
     if name == "client":
-        return flower.client_app(_site)  # type: ignore[arg-type]
+        client = flower.client_app(_site)  # type: ignore[arg-type]
+        return client
     if name == "server":
-        app = _machine.optional("flwr.serverapp", "flower").ServerApp()
-        app.main()(_serve)
-        return app
+        server = _machine.optional("flwr.serverapp", "flower").ServerApp()
+        server.main()(_serve)
+        return server
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

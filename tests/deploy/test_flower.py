@@ -115,7 +115,7 @@ def test_flower_trains_the_model_of_the_simulation(three, kind):
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_run_goes_on_without_a_node_that_is_killed_until_it_starts_again(count, tmp_path, capfd):
-    """It misses the round in which Flower notices, after a minute, and the next, in which its successor is found."""
+    """It misses the round in which Flower notices, and that in which its successor is found, unless it is alone."""
     killed, clients = count - 1, range(count)
     with Flower(tmp_path, count) as grid:
         started, out = grid.run("fedavg", 100)
@@ -126,10 +126,10 @@ def test_a_run_goes_on_without_a_node_that_is_killed_until_it_starts_again(count
         grid.started[f"node{killed}"].wait()
         grid.start_node(killed)
         found = results(started, out)
-    assert found["reports"].tolist() == [count - 1, count - 1, count]
-    others = [*range(killed), -1]
+    assert found["reports"].tolist() == [max(count - 1, 1)] * 2 + [count]
+    others = [*range(killed), -1] if killed else [0]
     there = sampling.schedule(np.array([others, others, clients]), steps=nodes.WORK.steps)
     population = data.from_clients([data.client(nodes.CLIENTS, i) for i in clients])
     equal(found, nodes.trained("fedavg", population=population, sampler=there)[0])
     said = capfd.readouterr().out
-    assert said.count(f"no answer from node {killed}") == 2 and f"node {killed} has started again" in said
+    assert said.count(f"no answer from node {killed}") == 2 * (count > 1) and f"node {killed} has started again" in said

@@ -146,6 +146,8 @@ OTHER_TERMS = {
     "secure_sum is 3 at the server and 4 here": {"secure_sum": 4},
     "rounds is 3 at the server and 2 here": {"rounds": 2},
     "test is 0.2 at the server and 0.3 here": {"test": 0.3},
+    "label is 'disease' at the server and 'sex' here": {"label": "sex"},
+    "leave_out is .*chol": {"leave_out": ["chol"]},
     "the server runs seed 0 of fedavg, and this site has fedprox": {"methods": ["fedprox"]},
 }
 
@@ -169,6 +171,29 @@ def test_a_site_without_a_column_is_refused_by_name(options, folder):
     study = studies.write_study(folder, **options)
     with pytest.raises(ValueError, match="site 'va'.*'chol'"):
         studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
+
+
+@pytest.mark.slow
+def test_under_a_budget_a_refusal_quotes_no_cell(folder):
+    table = pd.read_csv("va.csv")
+    table.loc[3, "disease"] = "a secret"
+    table.to_csv("va.csv", index=False)
+    study = studies.write_study(folder, sites=["hungary", "va"], privacy="example:8", public_data="public.csv")
+    nodes = Tapped(studies.sites_of(study, folder / "sites"))
+    with pytest.raises(ValueError, match="site 'va': its table does not fit"):
+        studies.deployed(study, "out", nodes)
+    assert not any(b"secret" in array.tobytes() for *_, answer in nodes.answers for array in answer)
+
+
+@pytest.mark.slow
+def test_no_round_is_chosen_without_scores_and_no_simulation_is_continued(folder):
+    study = studies.write_study(folder, sites=TWO, rounds=2, patience=1)
+    sites = studies.sites_of(study, folder / "sites", **dict.fromkeys(TWO, {"shares_scores": False}))
+    with pytest.raises(ValueError, match="none can choose a round"):
+        studies.deployed(study, "out", sites)
+    studies.simulated(study, "simulated")
+    with pytest.raises(ValueError, match="it holds a simulation"):
+        studies.deployed(study, "simulated", sites)
 
 
 def test_a_site_with_a_budget_describes_nothing_to_a_server_without_one(folder):
@@ -228,7 +253,8 @@ def test_a_sampler_that_reads_the_examples_at_the_server_is_refused(folder):
 def test_a_site_may_keep_its_scores_to_itself(private, folder):
     study = studies.write_study(folder, rounds=1)
     sites = studies.sites_of(study, folder / "sites", **{name: {"shares_scores": False} for name in private})
-    result = studies.deployed(study, "out", sites)
+    with pytest.warns(messages.Notice, match="no scores of sites? .*'va'"):
+        result = studies.deployed(study, "out", sites)
     scores = {site.name: site.scores["fedavg"]["accuracy"] for site in sites}
     told = {name: size for name, size in zip(scores, (61, 59, 25, 40), strict=True) if name not in private}
     expected = sum(scores[name] * size for name, size in told.items()) / sum(told.values()) if told else np.nan
@@ -266,8 +292,13 @@ def test_a_site_that_is_away_at_the_end_gets_its_model_when_the_commands_run_aga
 
 @pytest.mark.slow
 def test_a_site_that_returns_with_another_table_is_checked_as_a_new_one(folder):
-    study = studies.write_study(folder, rounds=1)
+    study = studies.write_study(folder, sites=["hungary", "va"], rounds=1)
     studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
+    pd.read_csv("va.csv")[::-1].to_csv("va.csv", index=False)
+    with pytest.warns(messages.DoubtfulTraining, match="site 'va': its rows or their order have changed"):
+        studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
+    with pytest.raises(ValueError, match="the study began with another leave_out"):
+        studies.deployed(study, "out", [], leave_out=["age"])
     pd.read_csv("va.csv")[:-1].to_csv("va.csv", index=False)
     with pytest.warns(messages.DoubtfulTraining, match="site 'va': the study began with 200 rows"):
         studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))

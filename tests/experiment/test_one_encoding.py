@@ -15,7 +15,7 @@ from jfed import data, experiment, messages, models, run
 from jfed.experiment import _predicting, kept
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.clients import examples_of
-from jfed.experiment._workloads.data import encoding, reading
+from jfed.experiment._workloads.data import alignment, encoding, reading
 
 LABEL = {"label": "outcome"}
 
@@ -221,3 +221,20 @@ def test_a_test_table_with_a_site_that_does_not_train_is_one_set():
     assert reading.read(rows, rows[1::2], options).test.size.tolist() == [0, 10]
     test = reading.read(rows, rows.replace("south", "west"), options).test
     assert test is examples_of(test)
+
+
+def test_an_evaluation_of_the_users_gets_a_test_table_with_sites_as_plain_examples(tmp_path):
+    rows = ROWS.assign(site=["north", "south"] * 10)
+    options = LABEL | {"client": "site", "rounds": 1, "seeds": 1, "out": tmp_path, "metric": "rows"}
+
+    def evaluate(algorithm, state, examples):
+        return {"rows": len(examples["y"])}
+
+    result = run.compare(["fedavg"], "logistic_regression", rows, rows[:6], evaluate=evaluate, **options)
+    assert result.final("fedavg") == 6
+
+
+def test_columns_that_pandas_has_numbered_count_by_their_places():
+    x, y = np.arange(12.0).reshape(4, 3), np.array([0, 1, 0, 1])
+    rules = data.read_table(pd.DataFrame(np.c_[y, x]).rename(columns=str), label="0").rules
+    assert np.array_equal(alignment.inputs("test", {"x": pd.DataFrame(x), "y": y}, rules)["x"], x)

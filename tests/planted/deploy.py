@@ -297,4 +297,32 @@ FAULTS = [
         "False",
         "tests/deploy/test_tls.py -k client_of_its_certificate",
     ),
+    Fault(
+        "study: sites count the same in the scaling",
+        "jfed/experiment/_study/agreement.py",
+        "mean = np.average(means, 0, rows)",
+        "mean = np.average(means, 0)",
+        "tests/deploy/test_study.py -k scaling_of_several",
+    ),
+    Fault(
+        "study: the scaling leaves out the spread between sites",
+        "jfed/experiment/_study/agreement.py",
+        "variances + (means - mean) ** 2",
+        "variances",
+        "tests/deploy/test_study.py -k scaling_of_several",
+    ),
+    Fault(
+        "study: sites count the same in a metric",
+        "jfed/experiment/_study/server.py",
+        "weights=sizes[counts]",
+        "weights=None",
+        "tests/deploy/test_study.py -k amounts",
+    ),
+    Fault(
+        "study: a site with a budget describes its table",
+        "jfed/experiment/_study/site.py",
+        "self._is_private = terms.is_private(",
+        "self._is_private = False and terms.is_private(",
+        "tests/deploy/test_study.py -k describes_nothing",
+    ),
 ]

@@ -125,8 +125,8 @@ FAULTS = [
     Fault(
         "once: a method of the user's gets arrays",
         "jfed/experiment/training/_floats.py",
-        "if _by_name.is_of_jfed(cell.method) else",
-        "if cell.method else",
+        "takes_arrays = _by_name.is_of_jfed(cell.method) and",
+        "takes_arrays = cell.method and",
         "tests/experiment/test_compiling.py -k stays_a_float",
     ),
     Fault(

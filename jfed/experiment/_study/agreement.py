@@ -12,6 +12,7 @@ import numpy as np
 from jfed import data
 from jfed.core import Population, Tree
 from jfed.data.table import Rules
+from jfed.experiment import _described
 from jfed.experiment._study.wire import Json
 from jfed.experiment._workloads.data.encoding import features_of
 from jfed.experiment._workloads.data.record import Data
@@ -30,6 +31,13 @@ class Agreement(NamedTuple):
     task: Literal["classes", "regression"]
     scaling: dict[str, Any]  # the fields `inputs` and `targets` of a blueprint
     is_declared: bool  # whether rules and scaling come from elsewhere than the sites' rows
+    reading: Json  # the options that say what a table means, such as `label` and `leave_out`
+    study: str  # a random word that tells it from other studies on the same tables
+
+    @property
+    def checksum(self) -> str:
+        """Of all that decides its results."""
+        return _described.checksum(self._replace(study="").as_json())
 
     def as_json(self) -> Json:
         """The form in which it travels and is stored."""

@@ -13,6 +13,7 @@ from jfed.experiment import _parser, script
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import connection, terms
 from jfed.experiment._study.site import Site
+from jfed.experiment.command import _is_option
 from jfed.experiment.folder import _config, _repeat
 from jfed.experiment.options import OPTIONS
 
@@ -66,7 +67,7 @@ def main(words: Sequence[str]) -> None:
 
 def arguments_in(config: str | os.PathLike) -> Values:
     """The arguments of `compare` in the file of a study."""
-    documents = _config.read(config)
+    documents = _config.read(config, _is_option)
     if len(documents) > 1 or "experiments" in documents[0] or not documents[0].get("methods"):
         raise ValueError(f"--config {config}: a study is one comparison. Give a file with one list of `methods`.")
     return _repeat.arguments({name: x for name, x in documents[0].items() if name not in terms.OF_TABLE})

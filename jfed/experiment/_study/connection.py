@@ -12,6 +12,7 @@ from jfed._storage import _files
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import first_exchange, terms
 from jfed.experiment._study.server import Sites
+from jfed.experiment.folder import _folder
 from jfed.experiment.folder._target import Target
 from jfed.experiment.options import OPTIONS
 from jfed.experiment.plan._design import Design
@@ -32,6 +33,9 @@ def serving(design: Design, options: Values, target: Target) -> Iterator[Any]:
     _validate.positive("compare", "timeout", timeout, "600 seconds is the default")
     if target.folder is None:
         raise ValueError("compare(listen=..., out=None): a server that restarts must find its run. Give `out`.")
+    cells = [_folder.read_cell(plan.folder) for plan in _folder.read_index(target.folder)[0]]
+    if any(cell is not None and "sites" not in cell.config for cell in cells):
+        raise ValueError(f"compare(listen=..., out={target.folder}): it holds a simulation. Give another `out`.")
     names, declared = list(terms.files_of(options["train"])), first_exchange.declared_by(design, options)
     if declared is None and terms.is_private(design):
         raise ValueError(

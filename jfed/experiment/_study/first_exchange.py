@@ -1,6 +1,7 @@
 """The server's side of the first exchange, in which a study agrees on its encoding and its sizes."""
 
 import os
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -43,6 +44,13 @@ def reader_options(options: Values) -> Values:
     return own
 
 
+def meaning_of(options: Values) -> Json:
+    """The reader's options that all machines must share; others, such as the separator, may be a site's own."""
+    own = reader_options(options)
+    lists = {name: sorted(map(str, own.get(name, ()))) for name in ("leave_out", "words", "missing")}
+    return lists | {"label": own["label"], "task": options.get("task")}
+
+
 def declared_by(design: Design, options: Values) -> Encoding | None:
     """The encoding of the model from which a study starts, or else of its public table; None if it has neither."""
     start = design.shared.get("start_from")
@@ -60,14 +68,14 @@ def declared_by(design: Design, options: Values) -> Encoding | None:
     return _encoding_of(whole)._replace(scaling=agreement.scaling([agreement.moments(whole.train, whole.kind)], [1]))
 
 
-def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, task: str | None) -> Agreement:
+def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, reading: Json) -> Agreement:
     """Asks the sites for what the agreement needs.
 
     Args:
       ask_all: sends a request to all sites.
       sites: their names.
       declared: the result of `declared_by`; the sites then send only their numbers of rows.
-      task: the option of that name.
+      reading: the result of `meaning_of`.
 
     Returns:
       The agreement, whose encoding is that of the pooled table unless it is declared.
@@ -80,10 +88,11 @@ def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, task: s
     encoding = declared
     if encoding is None:
         summaries = {site: own["summary"] for site, own in zip(sites, described, strict=True)}
-        encoding = _encoding_of(_without_rows(summaries, task))
+        encoding = _encoding_of(_without_rows(summaries, reading["task"]))
         moments = ask_all(wire.MEASURE, {"rules": encoding.rules._asdict(), "task": encoding.task})
         encoding = encoding._replace(scaling=agreement.scaling(moments, rows))
-    return Agreement(sites, rows, test_rows if any(test_rows) else [], *encoding, is_declared=declared is not None)
+    own = {"is_declared": declared is not None, "reading": reading, "study": secrets.token_hex(8)}
+    return Agreement(sites, rows, test_rows if any(test_rows) else [], *encoding, **own)  # type: ignore[arg-type]
 
 
 def _encoding_of(whole: Data) -> Encoding:

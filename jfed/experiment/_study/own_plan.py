@@ -11,7 +11,6 @@ import numpy as np
 
 from jfed import deploy
 from jfed.core import Population, Tree
-from jfed.experiment import _described
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, states, terms
 from jfed.experiment._study.agreement import Agreement
@@ -30,7 +29,6 @@ class Plan:
     def __init__(self, agreed: Agreement, arguments: Values):
         """Plans, and reads no data."""
         self.agreement, self.cells, self.seeds = agreed, list[Cell](), 0
-        self.checksum = _described.checksum(agreed.as_json())
         own = {name: x for name, x in arguments.items() if name not in terms.OF_SERVER}
         compare(**own, listen=self, out=Target(None, only_plans=True))  # type: ignore[arg-type]
 

@@ -4,6 +4,7 @@ Notation: N sites.
 """
 
 import functools
+import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -17,7 +18,7 @@ from jfed._jax.programs import is_compiling
 from jfed._storage import _files, _formats
 from jfed.core import Algorithm, Population, Tree
 from jfed.deploy._request import Request, bounded
-from jfed.experiment import _described, kept
+from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, first_exchange, states, terms, wire
 from jfed.experiment._study.agreement import Agreement
@@ -58,18 +59,14 @@ class Sites:
         self._absent: set[int] = set()  # that have not come within the timeout, and are not waited for again
         self.client_map = deploy.over(self, timeout=timeout)  # type: ignore[arg-type]
 
-    @property
-    def checksum(self) -> str:
-        """Of the agreement."""
-        return _described.checksum(self.agreement.as_json())
-
     def data(self, options: Values) -> Data:
         """The placeholders of the study, by the agreement in its folder or else by a first exchange."""
+        reading = first_exchange.meaning_of(options)
         if self._file.exists():
-            self.agreement = self._stored()
+            self.agreement = self._stored(reading)
         else:
             try:
-                self.agreement = first_exchange.agreed(self._ask_all, self.names, self._declared, options.get("task"))
+                self.agreement = first_exchange.agreed(self._ask_all, self.names, self._declared, reading)
             except ValueError as error:
                 self._ask(wire.TELL, {"text": str(error)}, range(len(self.names)))
                 raise
@@ -93,8 +90,9 @@ class Sites:
         if self._file.exists():
             answers = self._gathered(wire.PREPARE, self._header, [])
             self._warn_of_absent(answers, "it does not train until it is back", "Run `jfed site` there")
+            self._check_scores(cell, answers)
         else:
-            self._ask_all(wire.PREPARE, self._header)
+            self._check_scores(cell, dict(enumerate(self._ask_all(wire.PREPARE, self._header))))
             _files.write(self._file, wire.packed(self.agreement.as_json()).tobytes())
         examples = jax.tree.map(lambda x: x[:0], placeholders.examples)
         return Population(examples, 0 * placeholders.start, placeholders.size)
@@ -144,11 +142,23 @@ class Sites:
             answers = self._gathered(wire.KEEP, header, [np.asarray(x) for x in arrays.values()])
             self._warn_of_absent(answers, "it has no final model", "Run the same two commands again")
 
+    def _check_scores(self, cell: Cell, answers: Mapping[int, Json]) -> None:
+        """Names the sites that keep their scores, and refuses a run that would choose its round without any."""
+        private = [self.names[i] for i, answer in sorted(answers.items()) if answer.get("shares_scores") is False]
+        if private == self.names and (cell.stop or cell.clients.validate):
+            raise ValueError(
+                "compare(listen=...): all sites keep their scores to themselves, so none can choose a round. Leave out "
+                "patience, stop and result."
+            )
+        if private:
+            what = f"compare(listen=...): the table has no scores of {_listed(private)}, also in its means"
+            messages.warn(messages.Notice, what, "Without --private-scores a site sends them")
+
     def _header_of(self, cell: Cell, seed: int) -> Json:
         run = {"method": cell.label, "setting": cell.setting, "seed": seed}
         return {"agreement": self.agreement.as_json(), "run": run, "declared": terms.declared(cell)}
 
-    def _stored(self) -> Agreement:
+    def _stored(self, reading: Json) -> Agreement:
         _formats.check_file(self._file, _formats.STUDY)
         try:
             stored = agreement.from_json(_files.read_json(self._file))
@@ -156,6 +166,12 @@ class Sites:
             raise ValueError(f"{self._file} is damaged ({error!r}). Delete it; the sites then agree again.") from None
         if stored.sites != self.names:
             raise ValueError(f"compare(data): the study began with the sites {stored.sites}. Give another `out`.")
+        changed = [name for name, value in reading.items() if stored.reading.get(name) != value]
+        began_with = first_exchange.Encoding(stored.rules, stored.task, stored.scaling) if stored.is_declared else None
+        if json.dumps(began_with) != json.dumps(self._declared):
+            changed.append("declared encoding")
+        if changed:
+            raise ValueError(f"compare(listen=...): the study began with another {changed[0]}. Give another `out`.")
         return stored
 
     def _scores(self, state: Tree, places: list[int], part: Population, metrics: list[str]) -> Means:

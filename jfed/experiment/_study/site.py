@@ -18,7 +18,7 @@ from jfed.data._tables import _cells, _sites
 from jfed.data.table import Rules
 from jfed.deploy import processes
 from jfed.deploy._request import Request
-from jfed.experiment import kept
+from jfed.experiment import _described, kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, first_exchange, terms, wire
 from jfed.experiment._study.agreement import Agreement
@@ -51,6 +51,7 @@ class Site:
         self.name, self.client = name, list(self._files).index(name)
         self._arguments, self._folder, self._shares_scores = arguments, folder, shares_scores
         test, options = arguments.get("test"), first_exchange.reader_options(arguments)
+        self._reading = first_exchange.meaning_of(arguments)
         self._test_file = None if test is None or isinstance(test, float) else terms.files_of(test).get(name)
         self._form = {key: x for key, x in options.items() if key in of_reader("second table")}
         self._summary = _sites.summary(self._files[name], task=arguments.get("task"), **options)
@@ -114,13 +115,12 @@ class Site:
 
     def _measured(self, header: Json) -> Json:
         self._check_may_describe()
-        return agreement.moments(
-            self._read(self._files[self.name], Rules(**header["rules"]), header["task"]), header["task"]
-        )
+        rules, task = Rules(**header["rules"]), header["task"]
+        return agreement.moments(self._read(self._files[self.name], rules, task), task)
 
     def _prepared(self, header: Json) -> Json:
         messages.note(f"site {self.name!r} takes part in {self._joined(header).title}")
-        return {}
+        return {"shares_scores": self._shares_scores}
 
     def _tested(self, header: Json, arrays: list[np.ndarray]) -> Json:
         run = self._checked(header)
@@ -172,6 +172,8 @@ class Site:
         if self._plan is not None and self._plan.agreement == agreed:
             return self._plan
         self._check_sites(agreed.sites)
+        if differences := terms.differences(agreed.reading, self._reading):
+            raise ValueError(f"{'; '.join(differences)}. Use the same study on both sides.")
         sizes = agreed.rows[self.client], agreed.test_rows[self.client] if agreed.test_rows else 0
         if sizes != (self.rows, self._test_rows):
             raise ValueError(
@@ -197,6 +199,7 @@ class Site:
         folder.mkdir(parents=True, exist_ok=True)
         population, tests = cell.clients.of_seed(seed)
         examples, trained_on = self._examples(plan.agreement, agreement.rows_of(population, self.client))
+        self._check_unchanged(plan.agreement.study, examples)
         made, params = cell.made(), initial(cell, seed)[0]
         node = deploy.Node(
             lambda client_map: cell.with_values({"client_map": client_map}).made().algorithm,
@@ -221,13 +224,34 @@ class Site:
         return examples, jax.tree.map(lambda x: x[trained], examples)
 
     def _read(self, file: Any, rules: Rules, task: str) -> Tree:
+        withheld = {*map(_cells.folded, self._reading["leave_out"])}
+        if rules.label != self._reading["label"] or withheld & {*map(_cells.folded, rules.columns)}:
+            raise ValueError("the server's encoding has another label, or a column of leave_out. Declare one without.")
         present = {_cells.folded(name) for name in _sites.header(file, label=rules.label, **self._form)}
         if absent := [name for name in (rules.label, *rules.columns) if _cells.folded(name) not in present]:
             raise ValueError(
                 f"{file} lacks the column {absent[0]!r}. Write its name alike, or add it with empty cells."
             )
-        examples = data.read_table(file, like=rules, **self._form).examples
+        try:
+            examples = data.read_table(file, like=rules, **self._form).examples
+        except ValueError as error:
+            if not self._is_private:
+                raise
+            messages.note(str(error))  # which may quote a cell, and so stays here
+            raise ValueError("its table does not fit the declared encoding. Its own log says where.") from None
         return examples | {"y": examples["y"].astype(np.float32 if task == "regression" else np.int32)}
+
+    def _check_unchanged(self, study: str, examples: Tree) -> None:
+        """Refuses other rows, or another order of them, within one study; that would change what is held out."""
+        file, now = self._folder / "table.json", {"study": study, "checksums": _described.described(examples)}
+        stored = _files.read_json(file) if file.exists() else None
+        if isinstance(stored, dict) and stored.get("study") == study and stored != now:
+            raise ValueError(
+                "its rows or their order have changed since the study began. Give the same files, or begin a new study "
+                "with another `out` at the server."
+            )
+        if stored != now:
+            _files.write(file, json.dumps(now))
 
     def _check_sites(self, of_server: Sequence[str]) -> None:
         if list(of_server) != list(self._files):

@@ -25,14 +25,14 @@ class AtSites(examples.Examples):
 
     def description(self) -> Values:
         """Adds the agreement, which placeholders do not show."""
-        return super().description() | {"sites": self.sites.checksum}
+        return super().description() | {"sites": self.sites.agreement.checksum}
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Says how the sites' scores are combined, and has no facts about the labels."""
-        note = "Each site has trained and tested on its own machine."
+        note = "Each site has trained and tested on its own machine; means are over those that have sent scores."
         if self.scored.metrics:
             names = " and ".join(self.scored.metrics)
-            note += f" Over all sites, {names} is the mean of their values, weighted by their test examples."
+            note += f" Over them, {names} is the mean of their values, weighted by their test examples."
         return super().caption(facts, outline) | {"note": note, "chance": ""}
 
 

@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
+from jfed.experiment import _by_name
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment.folder import _folder
@@ -18,6 +19,10 @@ def of_settings(design: Design, resumed: Path | None) -> Callable[[str | None], 
 
     @functools.cache
     def prior_of(setting: str | None) -> Prior:
+        prior = stored_prior(setting)
+        return prior._replace(pools_test=True) if prior.begun is None and _needs_one_test_set(design) else prior
+
+    def stored_prior(setting: str | None) -> Prior:
         if setting is None:
             first, *others = starts.values()
             return _prior(first if all(one == first for one in others) else Encoding(), resumed if plans else None)
@@ -28,6 +33,13 @@ def of_settings(design: Design, resumed: Path | None) -> Callable[[str | None], 
         return _prior(starts[given], folders[0] if folders else resumed if plans and not has_own_data else None)
 
     return prior_of
+
+
+def _needs_one_test_set(design: Design) -> bool:
+    """A user's functions take a test table as plain examples, and held-out clients are tested on training rows."""
+    usual = [_by_name.declaration(values["method"]).usual for values in design.methods.values()]
+    names = "evaluate", "summarise", "hold_out"
+    return any(level.get(name) is not None for level in (*design.levels, *usual) for name in names)
 
 
 def _kept_in(design: Design, setting: str) -> Encoding:

@@ -173,6 +173,9 @@ def with_prior(whole: Data, prior: encoding.Prior) -> Data:
 
 def _are_renamed(where: str, own: Sequence[str], wanted: Sequence[str]) -> bool:
     """Whether features differ only in names that the other side lacks; they then count by their places, as it says."""
+    are_numbered = all(name.isdecimal() for name in (*own, *wanted)) and len(own) == len(wanted)
+    if are_numbered and {*own} != {*wanted} and all(list(x) == sorted(x, key=int) for x in (own, wanted)):
+        return True  # by pandas, in frames without a header
     pairs = [(a, b) for a, b in zip(own, wanted, strict=False) if a != b]
     if not pairs or len(own) != len(wanted) or any(a in wanted or b in own for a, b in pairs):
         return False
