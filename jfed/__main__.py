@@ -16,14 +16,14 @@ import jfed
 from jfed import _machine, _stopwatch, experiments
 
 _COMMANDS = {
-    "check": "check",
-    "compare": "compare",
-    "list": "list_names",
-    "predict": "predict",
-    "profile": "profile",
-    "report": "write_report",
-    "site": "site",
-}  # their functions
+    "check": "command:check",
+    "compare": "command:compare",
+    "list": "command:list_names",
+    "predict": "_predict_command:main",
+    "profile": "command:profile",
+    "report": "command:write_report",
+    "site": "_study.command:main",
+}  # their functions in `jfed.experiment`
 _SOON = 0.5  # seconds until a comparison says that it starts; later the import of JAX keeps other threads waiting
 _USAGE = """jfed simulates federated, decentralised and distributed learning in JAX. Try:
 
@@ -80,11 +80,11 @@ def main(arguments: list[str] | None = None) -> int:
         atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
         with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
             from jfed._distributed import _sigterm
-            from jfed.experiment import command
 
+            command = pkgutil.resolve_name(f"jfed.experiment.{_COMMANDS[name]}")
             if is_process:
                 _sigterm.in_a_command()
-            return getattr(command, _COMMANDS[name])(options) or 0
+            return command(options) or 0
     name = name.removesuffix(".py").replace("-", "_")
     if name not in scripts:
         close = difflib.get_close_matches(name, [*scripts, *_COMMANDS], n=1)

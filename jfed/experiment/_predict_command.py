@@ -1,12 +1,13 @@
 """The options of `jfed predict`."""
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Annotated
 
 import tyro
 
 from jfed._storage import _files
-from jfed.experiment import _predicting
+from jfed.experiment import _parser, _predicting, script
 from jfed.experiment.command import _option
 
 
@@ -59,3 +60,8 @@ class Predict:
             raise ValueError(f"predict(--out {out}): it would replace the table. Name another file.")
         _predicting.write(out, _predicting.predictions(folder, file, **options))
         print(out)
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Writes the predictions of a kept model for the rows of a table, and prints the path of that file."""
+    script.as_script(_parser.parsed(Predict, arguments, "jfed predict").run)

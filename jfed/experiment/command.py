@@ -1,4 +1,4 @@
-"""The commands `jfed check`, `jfed compare`, `jfed list`, `jfed predict`, `jfed profile` and `jfed report`."""
+"""The commands `jfed check`, `jfed compare`, `jfed list`, `jfed profile` and `jfed report`."""
 
 import contextlib
 import dataclasses
@@ -132,14 +132,6 @@ def list_names(arguments: Sequence[str]) -> None:
     _print(_listing.text, _parser.parsed(List, arguments, "jfed list").kinds)
 
 
-def predict(arguments: Sequence[str]) -> None:
-    """Writes the predictions of a kept model for the rows of a table, and prints the path of that file."""
-    from jfed.experiment import _predict_command  # which loads the readers of tables
-
-    options = _parser.parsed(_predict_command.Predict, arguments, "jfed predict")
-    script.as_script(options.run)
-
-
 def profile(arguments: Sequence[str]) -> None:
     """Prints the time that the round of a command line spends in each layer."""
     flags = _parser.flags(arguments)
@@ -163,13 +155,6 @@ def check(arguments: Sequence[str]) -> None:
             sys.exit(1)
 
     script.as_script(main)
-
-
-def site(arguments: Sequence[str]) -> None:
-    """Takes part in a deployed study."""
-    from jfed.experiment._study import command  # which loads modules that other commands do not need
-
-    command.main(arguments)
 
 
 def write_report(arguments: Sequence[str]) -> int:

@@ -5,21 +5,15 @@ import os
 from collections.abc import Sequence
 from typing import Annotated
 
-import tyro
-
 from jfed import report
 from jfed._storage import _files
 from jfed.experiment import _parser, script
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import connection, terms
 from jfed.experiment._study.site import Site
-from jfed.experiment.command import _is_option
+from jfed.experiment.command import _is_option, _option
 from jfed.experiment.folder import _config, _repeat
 from jfed.experiment.options import OPTIONS
-
-
-def _shown(metavar: str) -> object:
-    return tyro.conf.arg(metavar=metavar, help_behavior_hint="")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,23 +26,23 @@ class Options:
     does not describe. It keeps its scores and the final model, for `jfed predict`.
     """
 
-    config: Annotated[str, _shown("FILE")]
+    config: Annotated[str, _option("FILE")]
     """The study, as the server has it."""
-    name: Annotated[str, _shown("NAME")]
+    name: Annotated[str, _option("NAME")]
     """Of this site, among those under `data`."""
-    server: Annotated[str, _shown("HOST:PORT")]
+    server: Annotated[str, _option("HOST:PORT")]
     """Where the server listens."""
-    credentials: Annotated[str, _shown("FOLDER")] = ""
+    credentials: Annotated[str, _option("FOLDER")] = ""
     """Has authority.pem, NAME.pem and NAME.key; without it, JFED_KEY holds a key that all machines share."""
-    data: Annotated[str, _shown("FILE")] = ""
+    data: Annotated[str, _option("FILE")] = ""
     """This site's table, if it is not where the study says."""
-    test: Annotated[str, _shown("FILE")] = ""
+    test: Annotated[str, _option("FILE")] = ""
     """The same for its test file."""
-    out: Annotated[str, _shown("FOLDER")] = ""
+    out: Annotated[str, _option("FOLDER")] = ""
     """For its model, scores, client state and spent budget; by default runs/site_NAME. A restart needs it."""
     private_scores: bool = False
     """Keep the scores on its test rows from the server."""
-    timeout: Annotated[float, _shown("SECONDS")] = OPTIONS["timeout"].default
+    timeout: Annotated[float, _option("SECONDS")] = OPTIONS["timeout"].default
     """To wait for a server that starts or restarts; by default 600."""
 
 
