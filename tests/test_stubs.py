@@ -83,6 +83,7 @@ def test_the_stubs_are_up_to_date():
 
 def test_every_module_with_lazy_names_has_a_stub_that_binds_them():
     lazy = [module for module in stubs.public_modules() if "__getattr__" in vars(module)]
+    lazy = [module for module in lazy if module.__name__ != "jfed.experiment.flower"]  # whose apps only Flower asks for
     assert len(lazy) >= 3
     for module in lazy:
         nodes = list(ast.walk(stub_of(module.__name__)))

@@ -10,12 +10,12 @@ from jfed import messages
 from jfed.deploy import _declared
 from jfed.deploy._declared import METHOD, MODEL, OF_CLIENTS
 from jfed.deploy._notes import Offer
-from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Asked
+from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Own
 
 _CURE = "build the same on both sides"
 
 
-def own_work(works: dict[str, Asked], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Asked:
+def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Own:
     """A node's work for that of a server, whose name differs if they have other versions or kinds of device.
 
     Args:
@@ -56,7 +56,7 @@ def own_work(works: dict[str, Asked], work: str, offer: Offer | None, who: str, 
     return own
 
 
-def _difference(offer: Offer | None, own: Asked, *, values: tuple[str, ...], parts: tuple[str, ...]) -> str:
+def _difference(offer: Offer | None, own: Own, *, values: tuple[str, ...], parts: tuple[str, ...]) -> str:
     if offer is None:
         return ""
     named = _declared.difference(offer.declared, own.declared, values=values, parts=parts)

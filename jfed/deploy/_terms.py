@@ -43,7 +43,7 @@ class Terms(NamedTuple):
     simulated_noise: bool = False
     mechanism: Mechanism | None = None  # if it was given as the budget
 
-    def check_method(self, works: Iterable[_works.Asked], remembered: Tree, doubts: Iterable[messages.Doubt]) -> None:
+    def check_method(self, works: Iterable[_works.Own], remembered: Tree, doubts: Iterable[messages.Doubt]) -> None:
         """Refuses a method in which the node would send something without the protection that it demands."""
         for doubt in doubts:
             if self.updates is not None and doubt.category == messages.NoPrivacyGuarantee.__name__:
@@ -62,7 +62,7 @@ class Terms(NamedTuple):
                     "the work, summed_as and uplink of privacy.mechanism."
                 )
 
-    def check_noise(self, who: str, rows: int, works: Iterable[_works.Asked]) -> None:
+    def check_noise(self, who: str, rows: int, works: Iterable[_works.Own]) -> None:
         """Refuses a method with less noise than the node's mechanism has for so many rows."""
         if self.mechanism is None:
             return
@@ -99,7 +99,7 @@ class Terms(NamedTuple):
             )
         return Spent(updates, request.round, self.updates)
 
-    def check_request(self, who: str, rows: int, one: _works.Asked, arrays: Sequence, times: int) -> None:
+    def check_request(self, who: str, rows: int, one: _works.Own, arrays: Sequence, times: int) -> None:
         """Refuses a request that would cost more than one update of the budget."""
         _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
         if size > rows:
@@ -121,7 +121,7 @@ class Terms(NamedTuple):
         return {"sum" if self.mechanism.uplink is None else "uplink"}
 
 
-def _other_batches(one: _works.Asked, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:
+def _other_batches(one: _works.Own, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:
     """Says how the steps of a method's DP-SGD spend more than those of a mechanism's work, if they do."""
     if one.work.steps(np.int32(rows)) > work.steps(np.int32(rows)):
         return "takes more local steps"

@@ -61,7 +61,19 @@ class Asked(NamedTuple):
     reply: Tree
     name: str  # tells works of different shapes or settings apart, alike in every process
     frozen: _frozen.Frozen = _frozen.Frozen([], [])
-    declared: _declared.Declared = _declared.Declared()  # noqa: RUF009
+
+
+class Own(Asked):
+    """A node's own work, with its declared values; `Asked` is released, so it cannot gain a field."""
+
+    declared = _declared.Declared()
+
+
+def with_declared(one: Asked, declared: _declared.Declared) -> Own:
+    """The same work, with these values."""
+    own = Own(*one)
+    own.declared = declared
+    return own
 
 
 class Summand(NamedTuple):
@@ -100,18 +112,18 @@ def noises(work: ClientWork, client: Cohort, remembered: Tree = ()) -> set[str]:
 
 def built(
     make: Make, params: Tree, examples: Tree, client: int, rows: int, size: tuple[int, ...] = ()
-) -> tuple[dict[str, Asked], Tree, list]:
+) -> tuple[dict[str, Own], Tree, list]:
     """A method's works, and the shapes and first values of a client's memory, found by a round without training.
 
     The codes of a secure sum depend on the `size` of the server's cohort: its slots, and how many of them can count.
     With it, the round is only traced, and gives no first values.
     """
-    works, remembered, memory = dict[str, Asked](), dict[str, Tree](), list[np.ndarray]()
+    works, remembered, memory = dict[str, Own](), dict[str, Tree](), list[np.ndarray]()
 
     def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
         declared = declared_by(work)
         work, shared, cohort = delivered(work, shared, cohort)
-        one = asked(work, shared, cohort)._replace(declared=declared)
+        one = with_declared(asked(work, shared, cohort), declared)
         if one.name[:SHAPES] in [name[:SHAPES] for name in works]:
             raise ValueError("Node(make): the method has two kinds of work of the same shapes, which nodes confuse.")
         works[one.name] = one

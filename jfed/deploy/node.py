@@ -103,7 +103,7 @@ class Node:
             self._works, self._remembered, self._first = _works.built(make, params, self._examples, client, self.rows)
         self._build = functools.partial(_works.built, make, shapes(params), shapes(self._examples), client, self.rows)
         self._terms.check_method(self._works.values(), self._remembered, doubts)
-        self._by_size: dict[tuple[int, ...], dict[str, Asked]] = {(): self._works}  # see `_works.built`
+        self._by_size: dict[tuple[int, ...], dict[str, _works.Own]] = {(): self._works}  # see `_works.built`
         inputs = [_works.arrays_of((one.shared, one.client)) for one in self._works.values()]
         self._request_bytes = _ROOM + max(map(most_bytes, inputs), default=0)
         self._doubts_of_method = list(dict.fromkeys([*messages.doubts_of(params), *doubts]))
@@ -209,7 +209,7 @@ class Node:
         self._memory, self._waiting = memory, _Waiting(member, after)
         return member.advertised, bool(noises)
 
-    def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> Asked:
+    def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Own:
         """This node's own work of the name that a request has."""
         if offer and (difference := _columns.difference(offer.columns, self._columns, ("there", "here"))):
             raise ValueError(f"{who_is(self)}: the server has other data, since {difference}; {_notes.READ_ALIKE}.")
@@ -262,7 +262,7 @@ class Node:
 
     def _kept(self) -> dict[str, Tree]:
         """Its part of the client state after its last answer, by the fields of `FederatedState`."""
-        return restored(self._memory.states[-1][1], self._remembered)
+        return restored([*map(jnp.asarray, self._memory.states[-1][1])], self._remembered)
 
     def _accept(self, one: Asked, frozen: str) -> None:
         """Raises a `ValueError` unless the server's frozen model is this node's."""

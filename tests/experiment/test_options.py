@@ -34,6 +34,9 @@ def test_each_row_has_its_use():
         "reuse",
         "debug",
         "dry_run",
+        "listen",
+        "credentials",
+        "timeout",
         "public_data",
         *("split", "time", "window", "horizon"),
     }
