@@ -47,7 +47,7 @@ def test_a_loop_updates_its_carry_in_place_and_adds_what_its_body_needs():
 
 def test_a_backward_pass_keeps_an_array_for_each_layer_unless_it_computes_them_again():
     def gradient(wrap, layers):
-        block = wrap(lambda h, w: jnp.tanh(jnp.tanh(jnp.tanh(h @ w) @ w) @ w))
+        block = wrap(lambda h, w: jnp.sin(jnp.sin(jnp.sin(h @ w) @ w) @ w))  # some versions keep two arrays for a tanh
 
         def loss(h, w):
             for _ in range(layers):

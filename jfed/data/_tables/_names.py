@@ -14,7 +14,7 @@ MARKS = ("?", "NA", "N/A", "NaN", "null", "#N/A")  # for a missing value
 DASHES = ("-", "--", "\u2013", "\u2014")
 
 _ALL_MARKS = {mark.casefold() for mark in (*MARKS, *DASHES, "<NA>", r"\N")}
-_MOST_WORDS = 1000  # different ones in a column; more are names or texts
+MOST_WORDS = 1000  # different ones in a column; more are names or texts
 FEW = 12  # different amounts or dates, which may be categories
 _MONTH = (
     "jan(uary?)?|feb(ruary?)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?|oct(ober)?|(nov|dec)(ember)?"
@@ -78,7 +78,7 @@ def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
 
 def check_count(where: Any, column: str, names: Collection[str]) -> None:
     """Refuses a feature with too many different words."""
-    if len(names) > _MOST_WORDS:
+    if len(names) > MOST_WORDS:
         raise ValueError(f"{where}: {column!r} has {len(names)} different words; name it in leave_out=.")
 
 

@@ -221,7 +221,7 @@ def _width(cells: _cells.Cells, name: str, words: list[str]) -> int:
         return 1
     _, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
     count = len(found) if name in words else sum(not _cells.is_number(cell) for cell in found)
-    return count if 1 <= count <= table._WORDS else 1  # `read_table` refuses more words, and names their column
+    return count if 1 <= count <= _names.MOST_WORDS else 1  # `read_table` refuses more, and names their column
 
 
 def _warn_of_totals(cells: _cells.Cells, last_id: str, x: np.ndarray) -> None:
