@@ -84,9 +84,10 @@ def read_table(
     cells are empty.
 
     `read_table("test.csv", like=train)` reads a second table into the columns and classes of the first. A column that
-    it lacks counts as missing, with a warning. New words count as missing too; they get a note, as do gaps in a column
-    that had none. Without labels there is no "y". Its labels may be spelled otherwise, as in "Yes" for "yes" or 1.0 for
-    True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like` takes too.
+    it lacks counts as missing, with a warning. New words count as missing too; they get a note, as do missing values in
+    a column that had none. Without labels there is no "y". Its labels may be spelled otherwise, as in "Yes" for "yes"
+    or 1.0 for True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like`
+    takes too.
 
     Quotation marks enclose cells, unless a row of a TSV file shows that they are ordinary characters, as in GLUE. A
     quoted cell that spans several lines is ambiguous if each line also looks like a whole row. It is read as one cell
@@ -345,12 +346,12 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
 
 
 def _report_gaps(cells: _cells.Cells, name: str, column: _Column) -> None:
-    """Says what fills the gaps in a column of numbers that had none in the first table."""
+    """Says what fills the missing values in a column of numbers that had none in the first table."""
     if isinstance(column.learned, list) or not column.gap.any():
         return
     if math.isnan(column.learned):
-        raise cells.error(name, column.gap, ", and the model has no value for a gap in this column; fill it in.")
-    messages.note(f"{cells.describe(name, column.gap)}, and gets the mean of the first table, which had no gap.")
+        raise cells.error(name, column.gap, ", and the model has no mean for this column; fill it in.")
+    messages.note(f"{cells.describe(name, column.gap)}, and gets the mean of the first table, where none was missing.")
 
 
 def _side_by_side(columns: list[np.ndarray]) -> np.ndarray:

@@ -13,7 +13,7 @@ from jfed.data.table import Table, feature_names
 
 
 def features(where: Any, table: Table) -> Any:
-    """A `pandas.DataFrame` of the columns behind "x", with their words and gaps."""
+    """A `pandas.DataFrame` of the columns behind "x", with their words and missing values."""
     assert table.rules is not None
     x, columns, first = np.asarray(table.examples["x"]), {}, 0
     for name in table.rules.parties["x"]:
@@ -22,7 +22,7 @@ def features(where: Any, table: Table) -> Any:
         if not np.isin(block if isinstance(learned, list) else block[:, 1:], (0, 1)).all():
             raise ValueError(f"{where}: the features of the column {name!r} were changed. Read the table with like=.")
         if isinstance(learned, list):
-            # The last place stands for a gap, which is all 0.
+            # The last place stands for a missing value, which is all 0.
             place = np.column_stack([block[:, : len(learned)], np.full(len(x), 0.5)]).argmax(1)
             columns[name] = np.array([*learned, None], object)[place]
         else:

@@ -30,7 +30,7 @@ OF_START = "compare(start_from)"
 
 
 def rules_of_frame(examples: Any) -> "Rules | None":
-    """The rules of examples whose inputs are a frame of numbers; no mean fills a gap."""
+    """The rules of examples whose inputs are a frame of numbers; no mean fills a missing value."""
     from jfed.data.table import MISSING, Rules
 
     names = list(frames.columns(examples))
@@ -180,7 +180,7 @@ def _are_renamed(where: str, own: Sequence[str], wanted: Sequence[str]) -> bool:
     if not pairs or len(own) != len(wanted) or any(a in wanted or b in own for a, b in pairs):
         return False
     if any(a.partition("=")[0] == b.partition("=")[0] or b.endswith(" missing") for a, b in pairs):
-        return False  # other categories or gaps of the same columns
+        return False  # other categories or missing values of the same columns
     if all(list(names) != [*map(str, range(len(own)))] for names in (own, wanted)):
         found = f"{where}: its column {pairs[0][0]!r} is taken for {pairs[0][1]!r}, which it lacks"
         messages.warn(messages.DoubtfulData, found, "Name the columns alike")

@@ -30,7 +30,7 @@ def numbers(x: Any) -> Any:
 
 
 def are_numbers(frame: Any) -> bool:
-    """Whether a frame is an array of numbers without gaps."""
+    """Whether a frame is an array of numbers without missing values."""
     array = np.asarray(frame)
     return array.dtype.kind in "biuf" and not np.isnan(array).any()
 
@@ -45,7 +45,7 @@ def label_of(examples: Any) -> str:
 
 
 def as_table(examples: Any) -> Any:
-    """One frame of examples "x" and "y" whose inputs have words or gaps, and so need a reader; else None."""
+    """One frame of examples "x" and "y" whose inputs have words or missing values, and so need a reader; else None."""
     if not columns(examples) or examples.keys() != {"x", "y"} or np.ndim(examples["y"]) != 1:
         return None
     if are_numbers(examples["x"]):

@@ -28,7 +28,7 @@ from jfed.run.rounds import keys_of_round, pinned
 
 
 def local_round_of(step: Algorithm, steps: int) -> LocalRound | None:
-    """The pieces of a strategy's round, if it has so many steps and nobody has wrapped it."""
+    """The pieces of a strategy's round, if it has so many steps and is not wrapped."""
     pieces = _declaration.of(step).local_round
     return pieces if pieces is not None and pieces.whole is step.round and pieces.local.steps == steps else None
 
