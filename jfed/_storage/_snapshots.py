@@ -74,7 +74,7 @@ def encoded(value: Any, known: Known | None = None, *, adds_objects: bool = Fals
     Raises:
       NotStorable: for any other part.
     """
-    encoder = _Encoder(known or Known([], []), adds_objects)
+    encoder = Encoder(known or Known([], []), adds_objects)
     return encoder.node(value, ""), encoder.arrays
 
 
@@ -90,7 +90,7 @@ def decoded(parts: Encoded, known: Known | None = None) -> Any:
       The value.
     """
     outline, arrays = parts
-    return _Decoder(arrays, known).value(outline)
+    return Decoder(arrays, known).value(outline)
 
 
 def to_bytes(snapshot: Snapshot) -> np.ndarray:
@@ -114,7 +114,9 @@ def from_bytes(stored: np.ndarray) -> Snapshot:
     return Snapshot(decoded((header["outline"], arrays)))
 
 
-class _Encoder:
+class Encoder:
+    """Makes the outline of values; a subclass may know further objects."""
+
     def __init__(self, known: Known, adds_objects: bool):
         self.arrays: list[Any] = []
         self._objects, self._classes, self._adds_objects = known.objects, known.classes, adds_objects
@@ -122,6 +124,7 @@ class _Encoder:
         self._open: set[int] = set()
 
     def node(self, value: Any, path: str) -> Any:
+        """The outline of a value, which errors call by its `path`."""
         if value is None or type(value) in (bool, int, float, str):
             return value
         if id(value) in self._done:
@@ -199,12 +202,15 @@ class _Encoder:
         return [[name, self.node(x, f"{path}.{name}")] for name, x in values.items()]
 
 
-class _Decoder:
+class Decoder:
+    """Makes the values of an outline."""
+
     def __init__(self, arrays: list[Any], known: Known | None):
         self._arrays, self._known = arrays, known
         self._done: list[Any] = []
 
     def value(self, node: Any) -> Any:
+        """Undoes `Encoder.node`."""
         if not isinstance(node, list):
             return node
         if node[0] == "again":

@@ -150,6 +150,7 @@ class Made:
     uplink: optax.GradientTransformation | None
     summed_as: Summation | None
     calls: tuple[Call, ...] = ()  # the outermost first; they return only after the round is made
+    remote: Any = None  # of a round in Python, what tells nodes its exchanges
 
 
 @dataclasses.dataclass(frozen=True)

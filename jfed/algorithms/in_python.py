@@ -29,6 +29,7 @@ from jfed.algorithms._builder._returned import like_before
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._clients import Clients
 from jfed.algorithms._python._method import Method, seed_of
+from jfed.algorithms._python._remote import Remote
 from jfed.algorithms._python._reply import Reply
 from jfed.algorithms._python._server import NoReplies, PythonServer
 from jfed.clients.cores import by_default
@@ -143,8 +144,11 @@ def in_python(
         _validate.at_least_one(name, "exchanges", exchanges, "it counts those of a client in a round")
     options = {option: x for option, x in options.items() if x is not None}
     _check(name, {"state": state, "memory": memory, "personal": personal}, options)
-    functions = {"round": round, "state": state, "memory": memory}
+    functions = {"round": round, "state": state, "memory": memory, "personal": personal}
     method = Method(name, work, model, functions, {"client_map": by_default()} | options, state_dicts, exchanges)
+    if (nodes := _marks.of(options.get("client_map")).nodes) is not None:
+        made = _declaration.Made(work, options.get("uplink"), None, remote=Remote(method, functions))
+        method.nodes = nodes._replace(made=made)
 
     def init_fn(params: Tree) -> PythonState:
         _validate.parts("init", params=params)
@@ -163,19 +167,15 @@ def in_python(
         return _round(method, round, before, cohort, key)
 
     def personal_fn(now: PythonState, i: Any) -> Tree:
-        assert personal is not None
         _exchanges.check_not_traced(name, (now, i))
-        own = method.memory_of(now.first, now.at_clients.value.get("memory", {}), int(i))
-        params, own = (method.arrays.shown(_arrays.copied(x)) for x in (now.params, own))
-        held = method.state_to_read(now.at_server, now.params, int(now.seed))
-        return method.arrays.taken(method.arrays.joined(personal(params, held, own, int(i))), "the personal model")
+        return method.personal_model(now, int(i))
 
     algorithm = Algorithm(init_fn, round_fn, lambda now: now.params, None if personal is None else personal_fn)
     sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=False)
     parts = _declaration.Parts(work, options.get("aggregator"))
     untraced = round, state, memory, personal, work, model, state_dicts, options.get("uplink"), parts.aggregator
     declaration = _declaration.Declaration(
-        name, sent, parts=parts, in_python=True, untraced=untraced, exchanges=exchanges
+        name, sent, parts=parts, in_python=True, untraced=untraced, exchanges=exchanges, nodes=method.nodes
     )
     return _declaration.marked(algorithm, declaration)
 
@@ -190,7 +190,7 @@ def _round(
     if _processes.count() > 1:
         raise ValueError(f"{where}: its round is Python, and runs in one process. Give each process runs of its own.")
     key, number, seed = _keys.portable(key), int(before.round), int(before.seed)
-    clients = Clients(method, before.first, before.at_clients.value, cohort, key, number)
+    clients = Clients(method, before.params, before.first, before.at_clients.value, cohort, key, number)
     server = PythonServer(method, clients, before.params, before.aggregator, key, number)
     state, had_torch = method.state_of(before.at_server, before.params, seed), "torch" in sys.modules
     method.rounds += 1
@@ -245,11 +245,6 @@ def _check(where: str, functions: dict[str, Any], options: dict[str, Any]) -> No
         is_for_clients = _validate.takes(PythonServer.train_clients, name)
         fix = "Give it to server.train_clients." if is_for_clients else "Leave it out."
         raise TypeError(f"{where}() got an unexpected keyword argument {name!r}. {fix}")
-    if _marks.of(options.get("client_map")).nodes is not None:
-        raise ValueError(
-            f"{where}(client_map=deploy.over(...)): nodes need one compiled program, and this round is Python. Write "
-            "the method with algorithms.build."
-        )
 
 
 def _check_after(method: Method, server: PythonServer, *, has_imported_torch: bool) -> None:

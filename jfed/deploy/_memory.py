@@ -79,8 +79,11 @@ class Memory(NamedTuple):
         return [*arrays, np.append(fields, _checksum([*arrays, fields]))]
 
 
-def read(arrays: Sequence[np.ndarray], first: list[np.ndarray]) -> Memory:
-    """Undoes `Memory.as_arrays` for a client whose first state this is; a `ValueError` says what is wrong."""
+def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool = False) -> Memory:
+    """Undoes `Memory.as_arrays` for a client whose first state this is; a `ValueError` says what is wrong.
+
+    The arrays of a state that `grows` may have any length.
+    """
     arrays, run, last = list(map(np.asarray, arrays)), 0, None
     if len(arrays) > 1 and arrays[-1].shape == (6,) and arrays[-1][0] == _TAG:
         trailer = arrays.pop()
@@ -96,7 +99,8 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray]) -> Memory:
         numbers = np.array([0, numbers])
     if len(arrays) == 2 + count * len(numbers) and (found := spent_in(arrays[-1])):
         spent, arrays = found, arrays[:-1]
-    if [(x.shape, x.dtype) for x in arrays[1:]] != [(x.shape, x.dtype) for x in first] * len(numbers):
+    stored, expected = ([(x.ndim if grows else x.shape, x.dtype) for x in some] for some in (arrays[1:], first))
+    if stored != expected * len(numbers):
         raise ValueError("is of another method or model")
     states = [(int(number), arrays[1 + i * count : 1 + (i + 1) * count]) for i, number in enumerate(numbers)]
     return Memory(states, spent, run, last)
@@ -104,7 +108,7 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray]) -> Memory:
 
 def digest(request: Request, offer: Offer) -> int:
     """A number above 0 that is equal only for a request that repeats another."""
-    hashed = hashlib.sha256(f"{request.work} {request.number} {request.used} {offer.start}".encode())
+    hashed = hashlib.sha256(f"{request.work} {request.number} {request.used} {offer.start}{offer.exchange}".encode())
     for array in request.arrays:
         hashed.update(np.asarray(array).tobytes())
     return int.from_bytes(hashed.digest()[:7]) + 1

@@ -37,6 +37,8 @@ class Offer(NamedTuple):
     run: int = 0  # a random number that stays with a run; 0 if it is not known
     saved: int = 0  # the number of the node's last answer that counts in the newest checkpoint
     start: int = 0  # an equal request with another number is no repetition
+    exchange: str = ""  # of a round in Python, what its clients are to do
+    uplink: str = ""  # names the state of the uplink in that exchange
 
     @property
     def declared(self) -> Declared:

@@ -6,7 +6,9 @@ so that server and nodes go on from the same round, whoever was away meanwhile.
 Notation: N clients.
 """
 
+import collections
 import secrets
+from collections.abc import Collection
 
 import numpy as np
 
@@ -32,6 +34,8 @@ class Session:
         self._saved: dict[int, int] = {}  # `counted` in the newest checkpoint
         self._start = 0
         self._is_announced = self._is_restored = False  # the next request, by `resume`
+        self._turns = collections.Counter[int]()  # in a round in Python, the requests to each client
+        self._exchange = self._uplink = ""  # see `Offer`
 
     def resume(self, run: int, used: np.ndarray | None) -> None:
         """Announces a recorded run, with the `used` [N] of its checkpoint; None if they are not known."""
@@ -44,8 +48,27 @@ class Session:
         """Notes that a checkpoint has all rounds so far."""
         self._saved = dict(self.counted)
 
-    def next(self, t: int, work: str) -> int:
-        """The number of a request for this work in round t."""
+    def begin_exchanges(self, t: int) -> None:
+        """Announces a round in Python, which may ask a client for the same work several times."""
+        if self._round < 0 or t <= self._round:
+            self._begin(t, t * PER_ROUND + 1)
+        self._round, self._turns = t, collections.Counter()
+
+    def announce(self, exchange: str, uplink: str) -> None:
+        """Notes what the next requests of that round ask for."""
+        self._exchange, self._uplink = exchange, uplink
+
+    def numbers(self, t: int, work: str, clients: Collection[int], *, in_python: bool) -> dict[int, int]:
+        """The number of each client's request for this work in round t."""
+        if not in_python:
+            self._exchange = self._uplink = ""
+            return dict.fromkeys(clients, self._next(t, work))
+        self._turns.update(list(clients))
+        if max(self._turns.values(), default=0) > PER_ROUND:
+            raise ValueError(f"deploy.over: a round asks a node more than {PER_ROUND} times. Make it several rounds.")
+        return {client: t * PER_ROUND + self._turns[client] for client in clients}
+
+    def _next(self, t: int, work: str) -> int:
         first = self._round < 0 or t < self._round or (t == self._round and work in self._works)
         self._works = [] if first or t != self._round else self._works
         number = t * PER_ROUND + len(self._works) + 1
@@ -61,7 +84,8 @@ class Session:
 
     def offer(self, client: int) -> Offer:
         """What a node is told of the run."""
-        return Offer(run=self.run, saved=self._saved.get(client, 0), start=self._start)
+        saved = self._saved.get(client, 0)
+        return Offer(run=self.run, saved=saved, start=self._start, exchange=self._exchange, uplink=self._uplink)
 
     def _begin(self, t: int, number: int) -> None:
         if not (self._is_restored and t):

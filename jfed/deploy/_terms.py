@@ -2,14 +2,15 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from jfed import _marks, _validate, messages
-from jfed._training._declaration import Covered, Made
-from jfed.core import ClientWork, Tree
+from jfed._training._declaration import Covered, Made, noise_of
+from jfed._training._exchanges import Limits
+from jfed.core import ClientWork
 from jfed.deploy import _declared, _works
 from jfed.deploy._request import Request
 from jfed.privacy.mechanisms import Mechanism
@@ -43,7 +44,7 @@ class Terms(NamedTuple):
     simulated_noise: bool = False
     mechanism: Mechanism | None = None  # if it was given as the budget
 
-    def check_method(self, works: Iterable[_works.Own], remembered: Tree, doubts: Iterable[messages.Doubt]) -> None:
+    def check_method(self, works: Iterable[_works.Own], doubts: Iterable[messages.Doubt]) -> None:
         """Refuses a method in which the node would send something without the protection that it demands."""
         for doubt in doubts:
             if self.updates is not None and doubt.category == messages.NoPrivacyGuarantee.__name__:
@@ -54,7 +55,7 @@ class Terms(NamedTuple):
                     f"Node(fewest={self.fewest}): this method sends messages outside a secure sum; take a synchronous "
                     "one such as fedavg, with summed_as=privacy.secure_aggregation()."
                 )
-            noises = _works.noises(one.work, one.client, remembered)
+            noises = _works.noises(one.work, one.client, one.remembered)
             is_covered = one.work.send is not None and noises and noises >= self._noises()
             if self.updates is not None and not is_covered:
                 raise ValueError(
@@ -112,6 +113,12 @@ class Terms(NamedTuple):
         if one.work.by_example and (start != 0 or size != rows or steps > one.work.steps(np.int32(rows))):
             raise ValueError(f"{who}: the server asks for {steps} steps on {size} of its {rows} rows, {cure}.")
 
+    def limits(self) -> Limits | None:
+        """Lets an exchange of a round in Python find out whether the noise of the budget covers its message."""
+        if self.updates is None:
+            return None
+        return Limits(self.updates, None if self.mechanism is None else noise_of(self.mechanism.guarantee), rounds=[])
+
     def _noises(self) -> set[str]:
         """The places at which the mechanism adds noise, as `_works.noises` names them."""
         if self.mechanism is None:
@@ -119,6 +126,12 @@ class Terms(NamedTuple):
         if self.mechanism.work.by_example:
             return {"work"}
         return {"sum" if self.mechanism.uplink is None else "uplink"}
+
+
+def who_is(node: Any) -> str:
+    """What messages call a node, or an object that stands in for one."""
+    name = getattr(node, "name", None)
+    return f"node {name if isinstance(name, str) else node.client}"
 
 
 def _other_batches(one: _works.Own, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:

@@ -19,7 +19,7 @@ from jfed._axis import as_bits, from_bits
 from jfed._cpu import _cores
 from jfed._jax.equality.content import summary
 from jfed._programs import _fixed, _frozen
-from jfed._training import _keys, _optimizer
+from jfed._training import _declaration, _keys, _optimizer
 from jfed._training._influence import OwnNoise
 from jfed._training._keys import portable
 from jfed._training._summands import Static
@@ -64,16 +64,26 @@ class Asked(NamedTuple):
 
 
 class Own(Asked):
-    """A node's own work, with its declared values; `Asked` is released, so it cannot gain a field."""
+    """A node's own work; `Asked` is released, so it cannot gain a field.
 
-    declared = _declared.Declared()
+    Attributes:
+      declared: the values of its method.
+      remembered: the shapes of the part of a client's state that the node keeps.
+      programs: compiled for it, by the shapes of a node's examples.
+    """
+
+    declared: _declared.Declared
+    remembered: Tree
+    programs: dict[tuple, Any]
 
 
-def with_declared(one: Asked, declared: _declared.Declared) -> Own:
-    """The same work, with these values."""
-    own = Own(*one)
-    own.declared = declared
-    return own
+def own_work(work: ClientWork, shared: Shared, cohort: Cohort) -> Own:
+    """Describes what a node's client map is given."""
+    one = Own(*asked(*delivered(work, shared, cohort)))
+    one.declared, one.programs = declared_by(work), {}
+    kept = {} if work.send is None else {name: cohort.state[name] for name in KEPT}
+    one.remembered = jax.eval_shape(lambda: jax.tree.map(lambda x: x[0], kept))
+    return one
 
 
 class Summand(NamedTuple):
@@ -112,18 +122,18 @@ def noises(work: ClientWork, client: Cohort, remembered: Tree = ()) -> set[str]:
 
 def built(
     make: Make, params: Tree, examples: Tree, client: int, rows: int, size: tuple[int, ...] = ()
-) -> tuple[dict[str, Own], Tree, list]:
-    """A method's works, and the shapes and first values of a client's memory, found by a round without training.
+) -> tuple[dict[str, Own], list, Any]:
+    """A method's works and the first values of a client's memory, found by a round without training.
 
     The codes of a secure sum depend on the `size` of the server's cohort: its slots, and how many of them can count.
-    With it, the round is only traced, and gives no first values.
+    With it, the round is only traced, and gives no first values. A round in Python shows its works only as it
+    runs, so its `Remote` is the third result, and else None.
     """
-    works, remembered, memory = dict[str, Own](), dict[str, Tree](), list[np.ndarray]()
+    works, memory = dict[str, Own](), list[np.ndarray]()
 
     def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
-        declared = declared_by(work)
+        one = own_work(work, shared, cohort)
         work, shared, cohort = delivered(work, shared, cohort)
-        one = with_declared(asked(work, shared, cohort), declared)
         if one.name[:SHAPES] in [name[:SHAPES] for name in works]:
             raise ValueError("Node(make): the method has two kinds of work of the same shapes, which nodes confuse.")
         works[one.name] = one
@@ -131,7 +141,6 @@ def built(
         nothing = jnp.zeros(())
         if work.send is not None:
             held = {name: jax.tree.map(lambda x: x[0], cohort.state[name]) for name in KEPT}
-            remembered.update(shapes(held))
             (nothing,) = _cores.on_host(store, [shapes(nothing)], nothing, *flat(held))
         return jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype) + nothing.astype(x.dtype), results)
 
@@ -140,6 +149,8 @@ def built(
         return [nothing]
 
     method = make(client_map=_marks.add(look, nodes=_marks.Nodes()))
+    if (remote := remote_of(_declaration.of(method).nodes)) is not None:
+        return {}, [], remote
 
     def one_round(params: Tree, cohort: Cohort, key: jax.Array) -> dict:
         # In one program with `init`, which then does not allocate the memory of all clients.
@@ -155,7 +166,7 @@ def built(
                 jax.eval_shape(one_round, params, cohort._replace(drawn=Drawn(at_most=size[1])), jax.random.key(0))
             else:
                 jax.block_until_ready(_cores.jit(one_round)(params, cohort, jax.random.key(0)))
-            return works, remembered, memory
+            return works, memory, None
         except ValueError as error:
             refusals.append(error)
             works.clear()
@@ -203,6 +214,11 @@ def declared_by(work: ClientWork) -> _declared.Declared:
     """The values of the method whose round has given this work to a client map."""
     nodes = _marks.of(work.finish).nodes
     return _declared.of(None if nodes is None else nodes.made)
+
+
+def remote_of(nodes: _marks.Nodes | None) -> Any:
+    """The `Remote` of a method whose round is Python; None for any other."""
+    return None if nodes is None or nodes.made is None else nodes.made.remote
 
 
 def _digest(part: Any, length: int) -> str:

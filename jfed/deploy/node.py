@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import math
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -15,8 +16,9 @@ from jfed import _cpu, _validate, clients, messages
 from jfed._programs import _frozen
 from jfed._training import _columns, _secrets
 from jfed.core import Cohort, Shared, Tree
-from jfed.deploy import _agreement, _masking, _memory, _notes, _terms, _works
+from jfed.deploy import _agreement, _in_python, _masking, _memory, _notes, _terms, _works
 from jfed.deploy._request import PER_ROUND, Request, misfit, most_bytes
+from jfed.deploy._terms import who_is
 from jfed.deploy._works import KEPT, Asked, Make, asked, finished, flat, own, restored, shapes, tell, travelling
 from jfed.privacy.mechanisms import Mechanism
 
@@ -100,16 +102,17 @@ class Node:
         self._accepted = set[tuple[str, str]]()  # works, each with a frozen model of the server
         self._examples = jax.tree.map(jnp.asarray, examples)
         with _notes.own_doubts() as doubts:
-            self._works, self._remembered, self._first = _works.built(make, params, self._examples, client, self.rows)
+            self._works, self._first, remote = _works.built(make, params, self._examples, client, self.rows)
+        self._in_python = None if remote is None else _in_python.Exchanges(remote, params, self._terms)
+        self._first = self._first if self._in_python is None else self._in_python.first
         self._build = functools.partial(_works.built, make, shapes(params), shapes(self._examples), client, self.rows)
-        self._terms.check_method(self._works.values(), self._remembered, doubts)
+        self._terms.check_method(self._works.values(), doubts)
         self._by_size: dict[tuple[int, ...], dict[str, _works.Own]] = {(): self._works}  # see `_works.built`
         inputs = [_works.arrays_of((one.shared, one.client)) for one in self._works.values()]
-        self._request_bytes = _ROOM + max(map(most_bytes, inputs), default=0)
+        self._request_bytes = _ROOM + max(map(most_bytes, inputs), default=math.inf)
         self._doubts_of_method = list(dict.fromkeys([*messages.doubts_of(params), *doubts]))
         self._begin(examples)
-        self._run = jax.jit(_cpu.with_kernels(self._traced), static_argnums=(0, 1))
-        self._programs, self._lock = dict[tuple, Any](), threading.Lock()
+        self._lock = threading.Lock()
         self.compiling: Callable[[], Any] = contextlib.nullcontext
 
     def _begin(self, examples: Tree) -> None:
@@ -128,7 +131,7 @@ class Node:
     @memory.setter
     def memory(self, arrays: Sequence[np.ndarray]) -> None:
         try:
-            memory = _memory.read(arrays, self._first)
+            memory = _memory.read(arrays, self._first, grows=self._in_python is not None)
         except ValueError as error:
             raise ValueError(f"{who_is(self)}: this memory {error}; {_memory.ANEW}.") from None
         self._memory = memory._replace(spent=max(self._memory.spent, memory.spent))
@@ -191,16 +194,16 @@ class Node:
         arrays = [np.asarray(x, expected.dtype) for x, expected in zip(arrays, like, strict=True)]
         self._terms.check_request(who, self.rows, one, arrays, times)
         memory = self._memory_before(request, offer or _notes.Offer())
-        noises = _works.noises(one.work, one.client, self._remembered)
+        noises = _works.noises(one.work, one.client, one.remembered)
         # Noise that only suffices in a sum must be new, since sums of different nodes would show it.
         digest = _memory.digest(request, offer) if offer and noises and "sum" not in noises else 0
         if memory.last is not None and memory.last.request == digest:
             update, spent = memory.last, memory.spent
         else:
-            spent = self._terms.charged(who, memory.spent, request)
+            spent = self._terms.charged(who, memory.spent, request) if noises else memory.spent
             if spent.updates and not memory.spent.updates:
                 tell(f"{who}: its memory has no update yet, so its privacy budget of {spent.out_of} begins now")
-            update = _memory.Update(digest, *self._computed(one.name, size, arrays, memory.states[-1][1]))
+            update = _memory.Update(digest, *self._updated(one, arrays, memory.states[-1][1], offer))
         after = memory.after(request.number, update, spent, offer.saved if offer else 0)
         if not _works.is_masked(one.client):
             self._memory = after
@@ -213,14 +216,25 @@ class Node:
         """This node's own work of the name that a request has."""
         if offer and (difference := _columns.difference(offer.columns, self._columns, ("there", "here"))):
             raise ValueError(f"{who_is(self)}: the server has other data, since {difference}; {_notes.READ_ALIKE}.")
-        if size not in self._by_size:
-            with self.compiling():
-                self._by_size[size] = self._build(size)[0]
-        works = self._by_size[size]
+        works = self._own_works(offer, size)
         one = _agreement.own_work(works, request.work, offer, who_is(self), check_model=self._check_frozen)
         if request.frozen and self._check_frozen and (one.name, request.frozen) not in self._accepted:
             self._accept(one, request.frozen)
         return one
+
+    def _own_works(self, offer: _notes.Offer | None, size: tuple[int, ...]) -> dict[str, _works.Own]:
+        """Those that a request may ask for, by name."""
+        exchange = "" if offer is None else offer.exchange
+        if bool(exchange) != (self._in_python is not None):
+            side = "the server" if exchange else "this node"
+            raise ValueError(f"{who_is(self)}: only {side} has a round in Python; build the same on both sides.")
+        if self._in_python is not None:
+            one = self._in_python.work(exchange, self, self._examples)
+            return {one.name: one}
+        if size not in self._by_size:
+            with self.compiling():
+                self._by_size[size] = self._build(size)[0]
+        return self._by_size[size]
 
     def _memory_before(self, request: Request, offer: _notes.Offer) -> _memory.Memory:
         """The memory up to the last answer that the server has used; refuses if it is lost."""
@@ -234,15 +248,23 @@ class Node:
                 "with the memory= file that it had in this run, or begin a new run."
             ) from None
 
-    def _computed(self, work: str, size: tuple[int, ...], arrays: list, memory: list) -> tuple[list, list]:
-        """Trains, and returns the message and the next memory."""
+    def _updated(self, one: _works.Own, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
+        """Trains, and returns the message and the next client state."""
+        if self._in_python is None or offer is None:
+            return self._computed(one, arrays, state)
+        sent, after = self._computed(one, arrays, self._in_python.part_of(state, one, offer, self.client))
+        return sent, self._in_python.with_part(state, one, offer, after)
+
+    def _computed(self, one: _works.Own, arrays: list, memory: list) -> tuple[list, list]:
+        """Runs a work on the arrays that it remembers."""
         given = arrays, memory, self._examples, _secrets.fresh()
-        kind = work, size, *(x.shape for x in jax.tree.leaves(self._examples))
-        if kind not in self._programs:
+        kind = tuple(x.shape for x in jax.tree.leaves(self._examples))
+        if kind not in one.programs:
             with self.compiling(), self._lock:  # nodes that are alike share their programs
-                if kind not in self._programs:
-                    self._programs[kind] = self._run.lower(work, size, *given).compile()
-        sent, after = self._programs[kind](*given)
+                if kind not in one.programs:
+                    run = jax.jit(_cpu.with_kernels(functools.partial(self._traced, one)))
+                    one.programs[kind] = run.lower(*given).compile()
+        sent, after = one.programs[kind](*given)
         return [np.asarray(x) for x in sent], [np.asarray(x) for x in after]
 
     def _in_secure_sum(self, request: Request) -> list[np.ndarray]:
@@ -262,7 +284,11 @@ class Node:
 
     def _kept(self) -> dict[str, Tree]:
         """Its part of the client state after its last answer, by the fields of `FederatedState`."""
-        return restored([*map(jnp.asarray, self._memory.states[-1][1])], self._remembered)
+        _, state = self._memory.states[-1]
+        if self._in_python is not None:
+            return {"memory": self._in_python.memory_in(state, self.client)}
+        remembered = [one.remembered for one in self._works.values() if one.work.send is not None]
+        return restored([*map(jnp.asarray, state)], remembered[-1]) if remembered else {}
 
     def _accept(self, one: Asked, frozen: str) -> None:
         """Raises a `ValueError` unless the server's frozen model is this node's."""
@@ -284,14 +310,13 @@ class Node:
         self._accepted.add((one.name, frozen))
 
     def _traced(
-        self, name: str, size: tuple[int, ...], arrays: list, memory: list, examples: Tree, secret: jax.Array
+        self, one: _works.Own, arrays: list, memory: list, examples: Tree, secret: jax.Array
     ) -> tuple[list, list]:
         """The answer, and the memory if it counts."""
-        one = self._by_size[size][name]
         shared, client = restored(arrays, (one.shared, one.client))
         shared = shared._replace(examples=examples)
         if one.work.send is not None:
-            client = client._replace(state=client.state | restored(memory, self._remembered))
+            client = client._replace(state=client.state | restored(memory, one.remembered))
         if _works.noises(one.work, client) and not self._terms.simulated_noise:
             if _works.is_federated(client):
                 client = client._replace(state=client.state | {"secret": _secrets.as_key(secret)})
@@ -307,12 +332,6 @@ class Node:
         kept, _ = clients.vectorised()(one.work._replace(finish=finish), shared, alone)
         sent, after = jax.tree.map(lambda x: x[0], kept)
         return flat(sent), memory if one.work.send is None else flat(after)
-
-
-def who_is(node: Any) -> str:
-    """What messages call a node, or an object that stands in for one."""
-    name = getattr(node, "name", None)
-    return f"node {name if isinstance(name, str) else node.client}"
 
 
 def _without_values(doubt: messages.Doubt) -> messages.Doubt:

@@ -101,6 +101,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
         row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
         at_server = shared._replace(examples=row)  # to trace the work by
         declared, traced_columns = _works.declared_by(work), _columns.of(_validate.EXAMPLES.get())
+        in_python = _works.remote_of(_marks.of(work.finish).nodes) is not None
         work, shared, clients = delivered(work, at_server, clients)
         one = asked(work, shared, clients)
         frozen = one.frozen.text  # now, since `exchange` may be called where it cannot use JAX
@@ -116,16 +117,16 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
             slots = {int(i): slot for slot, i in enumerate(ids) if present[slot]}
             if isinstance(replies, SecureSum):
                 _check_repeats(ids[present], weights=each[4][present])
-            number, examples = session.next(int(t), one.name), _validate.EXAMPLES.get()
+            numbers, examples = session.numbers(int(t), one.name, slots, in_python=in_python), _validate.EXAMPLES.get()
             columns = (traced_columns if examples is None else _columns.of(examples)) or ask.columns
             requests = {}
             for i, slot in slots.items():
                 offer = session.offer(i)._replace(parts=declared.parts, values=declared.values, columns=columns)
                 offer = offer._replace(noise=float(noise[slot]), size=int(each[2][slot]))
-                request = Request(one.name, [*given, *(x[slot] for x in each)], number, session.used(i), frozen)
+                request = Request(one.name, [*given, *(x[slot] for x in each)], numbers[i], session.used(i), frozen)
                 requests[i] = request._replace(offer=offer.text())
             counted, results = replies.collect(ask, requests, np.where(present, ids, -1))
-            session.counted.update(dict.fromkeys(counted, number))
+            session.counted.update({i: numbers[i] for i in counted})
             return results
 
         noise = jax.vmap(lambda size: jnp.asarray(declared.noise_at(size), jnp.float32))(clients.size)

@@ -289,7 +289,7 @@ def record(
             done, before, counted = moment.round - counted, row, moment.round
             if "traffic" in moment.metrics:
                 traffic = moment.metrics["traffic"]
-                if "answered" in moment.metrics:  # by the nodes of a deployment
+                if "answered" in moment.metrics and nodes.counts_unanswered:
                     traffic = traffic._replace(up=np.where(moment.metrics["answered"], traffic.up, 0))
                 sent = ledger.add(sent, traffic)
             model = shown_of(moment.state)

@@ -45,7 +45,8 @@ def declared(make):
 def work_on_another_version(at_server, at_node):
     """What a node does with the offer of a server whose work has the same shapes, and another version."""
     server = declared(at_server)
-    own = _works.with_declared(_works.Asked(None, (), (), (), "shapesnold123456"), declared(at_node))
+    own = _works.Own(None, (), (), (), "shapesnold123456")
+    own.declared = declared(at_node)
     offer = _notes.Offer(server.parts, server.values, float(server.noise_at(np.int32(50))), 50)
     return _agreement.own_work({own.name: own}, "shapesnnew654321", _notes.offer_in(offer.text()), "", check_model=True)
 

@@ -14,7 +14,7 @@ import pytest
 
 from jfed import core, data, deploy, messages
 from jfed._distributed import _transport
-from jfed.deploy import _memory, _terms
+from jfed.deploy import _memory, _terms, _works
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE))
@@ -120,13 +120,15 @@ class Counts(deploy.Node):
     def __init__(self, may_answer):
         self.client, self.rows, self._first, self._may_answer = 0, 1, [np.array(0)], may_answer
         self._memory, self._terms = _memory.Memory([(0, self._first)]), _terms.Terms()
-        self._remembered, self._doubts = (), []
+        self._in_python, self._doubts = None, []
 
     def _work_for(self, request, offer, size):
         work, client = core.ClientWork(*[None] * 4), core.Cohort(*request.arrays[1:])
-        return deploy.node.Asked(work, request.arrays[:1], client, (), request.work)
+        one = _works.Own(work, request.arrays[:1], client, (), request.work)
+        one.remembered = ()
+        return one
 
-    def _computed(self, work, size, arrays, memory):
+    def _computed(self, one, arrays, memory):
         self._may_answer.wait(30)
         return [memory[0] + 1], [memory[0] + 1]
 

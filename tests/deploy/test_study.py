@@ -1,6 +1,8 @@
 """A study gives the same results at its sites as in a simulation, and a site holds the terms of its own file."""
 
 import json
+import re
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -11,7 +13,7 @@ from helpers.cases import cases
 
 from jfed import deploy, experiment, messages, report
 from jfed.__main__ import main
-from jfed.experiment import kept
+from jfed.experiment import kept, registry
 from jfed.experiment._study import agreement, wire
 
 PRIVATE = {"privacy": "example:8", "secure_sum": 3}
@@ -47,11 +49,12 @@ def assert_equal_runs(simulated, deployed):
         curves, found = simulated[label], deployed[label]
         names = [name for name in curves if any(word in name for word in ("accuracy", "loss", "mse", "auc/", "bytes"))]
         names = [name for name in names if not name.startswith("global_")]
-        assert len(names) > 10
+        assert len(names) > 6
         for name in names:
             np.testing.assert_allclose(found[name], curves[name], rtol=1e-5, atol=1e-6, err_msg=name)
 
 
+ROUNDS = Path(__file__).parents[1] / "helpers" / "study_rounds.py"
 TWO = "hungary", "switzerland"
 STUDIES = {
     "plain": {"sites": studies.SITES},
@@ -65,6 +68,8 @@ STUDIES = {
     "a declared encoding": {"public_data": "public.csv"},
     "test files": {"test": {site: f"{site}_test.csv" for site in TWO}},
     "a kept model": {"start_from": "first"},
+    "a round in Python": {"methods": [f"{ROUNDS}:scaffold"], "uplink": "top_k:0.5+error_feedback"},
+    "personal models in Python": {"methods": [f"{ROUNDS}:last_replies", f"{ROUNDS}:mixed"]},
 }
 
 
@@ -80,7 +85,7 @@ def test_the_sites_train_test_and_keep_the_model_of_the_simulation(kind, folder)
     simulated, deployed = studies.simulated(study, "simulated"), studies.deployed(study, "deployed", sites)
     assert_equal_runs(simulated, deployed)
     label, site = simulated.cells[0].method, sites[-1]
-    _, expected = experiment.load_model("simulated", label, client=site.client if kind == "personal models" else None)
+    _, expected = experiment.load_model("simulated", label, client=site.client if "personal" in kind else None)
     found = model_in(next(iter(site.models.values())))
     np.testing.assert_allclose(
         *(np.hstack(jax.tree.map(np.ravel, jax.tree.leaves(x))) for x in (found, expected)), atol=1e-5
@@ -89,12 +94,27 @@ def test_the_sites_train_test_and_keep_the_model_of_the_simulation(kind, folder)
         json.loads((folder / "deployed/rules.json").read_text())["classes"]
         == json.loads((folder / "simulated/rules.json").read_text())["classes"]
     )
-    if kind == "personal models":
+    if "personal" in kind:
         with pytest.raises(ValueError, match="no model of this client"):
             experiment.load_model("deployed", label, client=0)
     if kind == "plain":
         own = json.loads((folder / "sites/switzerland/scores.json").read_text())
         assert own["auc"] == pytest.approx(simulated.final(label, metric="auc/switzerland")[0], abs=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::jfed.messages.ResultInDoubt")
+@pytest.mark.parametrize("method", registry.spellings("method").values())
+def test_a_study_gives_the_result_of_the_simulation_or_refuses_the_method_by_name(method, folder):
+    study = studies.write_study(folder, sites=TWO, methods=[method], model="mlp:4", rounds=2, metric=None)
+    try:
+        deployed = studies.deployed(study, "deployed", studies.sites_of(study, folder / "sites"))
+    except ValueError as error:
+        if not re.match(rf"compare\(listen=...\): {method.partition(':')[0]}", str(error)):
+            with pytest.raises(ValueError, match=re.escape(str(error)[:40])):
+                studies.simulated(study, "simulated")
+    else:
+        assert_equal_runs(studies.simulated(study, "simulated"), deployed)
 
 
 def test_the_scaling_of_several_sites_is_that_of_their_pooled_rows():

@@ -16,7 +16,7 @@ from jfed._user_code import _python_state
 from jfed.algorithms._builder import _shares
 from jfed.algorithms._python import _arrays, _on_device
 from jfed.algorithms._python._downlink import Delivery, Streams
-from jfed.algorithms._python._exchange import Program, Results, Sent, Task
+from jfed.algorithms._python._exchange import Program, Results, Sent, Task, only
 from jfed.algorithms._python._limits import Allowance
 from jfed.algorithms._python._method import Method
 from jfed.algorithms._python._reply import Reply
@@ -63,9 +63,11 @@ class Clients:
       time: the simulated time, and the replies that are on their way.
     """
 
-    def __init__(self, method: Method, first: Tree, stored: dict, cohort: Cohort, key: jax.Array, round: int):
-        """Begins a round; `first` is the initial model, from which memories start."""
-        self._method, self._first, self._cohort, self._key = method, first, cohort, key
+    def __init__(
+        self, method: Method, params: Tree, first: Tree, stored: dict, cohort: Cohort, key: jax.Array, round: int
+    ):
+        """Begins a round with the global `params`; `first` is the initial model, from which memories start."""
+        self._method, self._params, self._first, self._cohort, self._key = method, params, first, cohort, key
         self._round: Any = np.int32(round)
         self.stored = collections.defaultdict[str, dict](dict, {name: dict(x) for name, x in stored.items()})
         drawn = [slot for slot in map(Slot, *(np.asarray(x).tolist() for x in cohort[:5])) if slot.size]
@@ -82,6 +84,9 @@ class Clients:
         self._exchanges = self._dropped = self._steps = self._bytes_on_device = 0
         self._up, self._down = collections.Counter[int](), collections.Counter[int]()
         self._sums: list[dict] = []
+        self._answered: set[int] = set()  # nodes
+        if method.nodes is not None:
+            method.nodes.session.begin_exchanges(round)
 
     def slot_of(self, call: str, i: Any) -> Slot:
         """A client as the sampler has drawn it; any other completes its work."""
@@ -126,7 +131,7 @@ class Clients:
             asked = self._all_asked(call, task, program_for, slots, sent)
             self._allowance.check_message(call, any(one.program.reveals_examples for one in asked))
             asked = asked if delivery is None else [_delivered(one, delivery) for one in asked]
-            return self._exchanged(task, self._on_time(asked, task, waiting), [callable(x) for x in sent])
+            return self._exchanged(call, task, self._on_time(asked, task, waiting), [callable(x) for x in sent])
 
     def _cost(self, task: Task, slot: Slot) -> int:
         """The exchanges that a client spends. DP-SGD counts steps, and a question cannot read examples under it."""
@@ -134,7 +139,7 @@ class Clients:
             return int(task.question is None or bool(task.compressed))
         return 0 if task.question is not None else max(-(-slot.steps // self._method.steps_of(slot.size)), 1)
 
-    def _exchanged(self, task: Task, asked: list[_Asked], is_own: list[bool]) -> list[Reply]:
+    def _exchanged(self, call: str, task: Task, asked: list[_Asked], is_own: list[bool]) -> list[Reply]:
         groups = collections.defaultdict[tuple[Program, int], list[int]](list)
         for place, one in enumerate(asked):
             self._down[one.slot.id] += one.down if one.slot.size else 0
@@ -142,7 +147,7 @@ class Clients:
                 groups[one.program, self._turn(task, one)].append(place)
         replies: dict[int, Reply] = {}
         for places in groups.values():
-            found = self._replies(task, [asked[place] for place in places], is_own)
+            found = self._replies(call, task, [asked[place] for place in places], is_own)
             replies |= {place: reply for place, reply in zip(places, found, strict=True) if reply is not None}
         self._turns.update({(task.question is None, one.slot.id) for one in asked})
         self._exchanges += 1
@@ -161,6 +166,8 @@ class Clients:
             "steps": np.int32(self._steps),
             "traffic": Traffic(*traffic),
         }
+        if self._method.nodes is not None:
+            metrics["answered"] = np.isin(self._cohort.ids, sorted(self._answered))
         terms = [sums["terms"] for sums in self._sums if "terms" in sums]
         none: dict[str, Any] = {name: np.zeros(2) for some in terms for name in some}
         return metrics | ({"terms": _terms.means(_terms.added(none, *terms))} if terms else {})
@@ -188,10 +195,10 @@ class Clients:
         method = self._method
         sent = Sent(*(part(slot.id) if callable(part) else part for part in parts))
         memory = method.memory_of(self._first, self.stored["memory"], slot.id)
-        make = functools.partial(Program, task, method.options, self._shared(0), sent, memory)
+        make = functools.partial(Program, task, method.options, self._shared(0), sent, memory, method.nodes)
         program = program_for((_arrays.shapes((sent, memory, self._cohort.examples)), self._allowance.is_private), make)
         program.task = task
-        own = tree.nbytes(_only(sent, list(map(callable, parts))))
+        own = tree.nbytes(only(sent, list(map(callable, parts))))
         return _Asked(slot, sent, memory, program, _bytes_of(sent), program.size + own)
 
     def _turn(self, task: Task, asked: _Asked) -> int:
@@ -233,21 +240,24 @@ class Clients:
         )
         return Cohort(*columns)._replace(drawn=self._cohort.drawn)
 
-    def _replies(self, task: Task, asked: list[_Asked], is_own: list[bool]) -> Iterator[Reply | None]:
+    def _replies(self, call: str, task: Task, asked: list[_Asked], is_own: list[bool]) -> Iterator[Reply | None]:
         """Runs clients that share a program and a key; None stands for one that does not report."""
         program, sent = asked[0].program, asked[0].sent
         count = 1 if len(asked) == 1 else self._slots(asked[0].held)
         number = 2 * self._turn(task, asked[0]) + (task.question is not None)
         shared = self._shared(number)
-        common = self._method.global_model.to_device(_only(sent, [not yes for yes in is_own]))
-        uplinks = self.stored[f"{number} {tree.described(program.first_uplink)}"]
+        common = self._method.global_model.to_device(only(sent, [not yes for yes in is_own]))
+        uplink = f"{number} {tree.described(program.first_uplink)}"
+        uplinks, nodes = self.stored[uplink], self._method.nodes
+        if nodes is not None:
+            nodes.session.announce(nodes.made.remote.described(call, task, sent, is_own, self._params), uplink)
         for first in range(0, len(asked), count):
             some = asked[first : first + count]
             states = [
                 {
                     "uplink": _restored(program.first_uplink, uplinks.get(one.slot.id)),
                     "memory": one.memory,
-                    "sent": _only(one.sent, is_own),
+                    "sent": only(one.sent, is_own),
                 }
                 for one in some
             ]
@@ -287,6 +297,9 @@ class Clients:
     def _reply(self, task: Task, asked: _Asked, result: Results, uplinks: dict, places: list) -> Reply | None:
         """Books the result of one client; its reply has no message yet. `places` are as in `Program.trained`."""
         slot, trained = asked.slot, result.sums["trained"]
+        if result.answered is not None and not result.answered:
+            return None
+        self._answered.add(slot.id)
         steps = slot.steps if task.question is None else 0
         self._steps += steps
         if result.sums["dropped"] and task.question is not None and not self._dropped:
@@ -301,9 +314,10 @@ class Clients:
             OwnNoise.warn_in(asked.program.first_uplink, self._method.where, why, "Count each as a round for epsilon")
         self._compressed |= {slot.id} if task.compressed else set()
         self.reported.add(slot.id)
-        if arrays := jax.tree.leaves(result.remembered["uplink"]):
+        is_kept_here = self._method.nodes is None
+        if is_kept_here and (arrays := jax.tree.leaves(result.remembered["uplink"])):
             uplinks[slot.id] = _arrays.copied(arrays)
-        if task.at_client.memory is not None:
+        if is_kept_here and task.at_client.memory is not None:
             self.stored["memory"][slot.id] = _arrays.copied(jax.tree.leaves(result.remembered["memory"]))
         loss = float(trained["loss"] / trained["examples"]) if trained.get("examples") else float("nan")
         self._sums += [trained] if trained else []
@@ -333,10 +347,6 @@ def _from_exact(reply: Reply, asked: _Asked, places: list) -> None:
 
 def _shown(arrays: _arrays.Arrays, taken: Callable, are_trained: list[bool], message: Tree) -> Any:
     return arrays.shown(taken(message), are_trained)
-
-
-def _only(sent: Sent, stays: list[bool]) -> Sent:
-    return Sent(*(x if yes else None for x, yes in zip(sent, stays, strict=True)))
 
 
 def _restored(like: Tree, arrays: list | None) -> Tree:

@@ -8,18 +8,18 @@ Notation: S slots.
 
 import dataclasses
 import functools
-from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import compress, tree
+from jfed import _marks, compress, tree
 from jfed._cpu import _cores
 from jfed._programs import _dependence
 from jfed._training import _exchanges, _influence, _optimizer
-from jfed._training._influence import OwnNoise, nodes
+from jfed._training._influence import OwnNoise
 from jfed._user_code import _purity
 from jfed.algorithms import _kept_optimizer
 from jfed.algorithms._builder import _at_client, _at_server, _down, _indices, _shares
@@ -27,7 +27,7 @@ from jfed.algorithms._builder._at_client import AtClient, Result
 from jfed.algorithms._builder._phases import Phase
 from jfed.algorithms._builder._returned import like_before, own_containers, pair
 from jfed.algorithms._python._arrays import copied
-from jfed.algorithms._round.client import ClientSide, mapped, message_shapes, sending
+from jfed.algorithms._round.client import ClientSide, mapped, message_shapes, sending, with_a_row
 from jfed.algorithms._round.stacked import Stacked
 from jfed.clients import lanes
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
@@ -57,6 +57,7 @@ class Results(NamedTuple):
     remembered: dict  # the states of "uplink" and "memory"
     sums: dict  # "reports", "dropped", and under "trained" the sums of the loss
     nbytes: jax.Array | None  # if they depend on the values
+    answered: jax.Array | None  # bool, if the clients are nodes
 
 
 class Program:
@@ -72,14 +73,16 @@ class Program:
       reveals_examples: under a guarantee of privacy, whether the message would void it.
     """
 
-    def __init__(self, task: Task, options: dict[str, Any], shared: Shared, sent: Sent, memory: Tree):
+    def __init__(
+        self, task: Task, options: dict[str, Any], shared: Shared, sent: Sent, memory: Tree, nodes: _marks.Nodes | None
+    ):
         """Traces a client that gets `sent` and remembers `memory`; `shared` has the examples."""
-        self.task, self._client_map = task, options["client_map"]
+        self.task, self._client_map, self._nodes = task, options["client_map"], nodes
         self._uplink = options.get("uplink") if task.compressed else None
         self.trained: list[int | None] = []
         zero = jnp.int32(0)
         client = Cohort(zero, zero, zero, zero, jnp.float32(1), state=memory)
-        shared = _seen(shared, sent)
+        shared = _seen(with_a_row(shared), sent)
         with _purity.tracing(task):
             message, carry = jax.eval_shape(self._untrained, shared, client)
         self._message = _shares.apart(message)
@@ -88,7 +91,7 @@ class Program:
         if isinstance(task.at_client.work, KeepingWork) and task.question is None:
             first = _kept_optimizer.first(first, lambda: tree.zeros(carry))
         self.first_uplink = copied(_optimizer.strongly_typed(first))
-        self.has_noise = bool(task.at_client.work.by_example or nodes(first, OwnNoise))
+        self.has_noise = bool(task.at_client.work.by_example or _optimizer.nodes(first, OwnNoise))
         self.size = tree.nbytes((message, self.first_uplink, memory))
         self.nbytes = tree.nbytes(self._travelling(side, shared, client))
         limits = _exchanges.LIMITS.get()
@@ -140,7 +143,7 @@ class Program:
         def decode(message: Tree, shared: Shared) -> Tree:
             return self._changes(compress.decode(_shares.joined(message)), shared.params)
 
-        side = ClientSide(self._work(), memory=lambda params: (), decode=decode)
+        side = ClientSide(self._work(), memory=lambda params: (), decode=decode, nodes=self._nodes)
         if self._uplink is None:
             return dataclasses.replace(side, nbytes=_at_server.nbytes)
         uplink = _at_server.uplink_of(where, entries, self._uplink)
@@ -188,13 +191,25 @@ def _run(
 
         return called
 
-    def finish(shared: Shared, client: Cohort, carry: Tree) -> tuple[Results, tuple]:
-        kept, added = inner.finish(shared, client, carry)
-        return Results(kept["message"], kept["remembered"], added, kept["bytes"]), ()
+    def keeping_sums(function: Callable) -> Callable:
+        def called(shared: Shared, client: Cohort, last: Tree) -> tuple[dict, tuple]:
+            kept, added = function(shared, client, last)
+            return kept | {"sums": added}, ()
 
-    work = ClientWork(inner.steps, with_own(inner.start), with_own(inner.step), with_own(finish))
-    shared = shared._replace(params=common.params, extra=common.context)
-    return cast(Results, mapped(side, work, client_map, shared, clients)[0])
+        return with_own(called)
+
+    assert inner.send is not None and inner.receive is not None
+    work = inner._replace(start=with_own(inner.start), step=with_own(inner.step), send=with_own(inner.send))
+    work = work._replace(finish=keeping_sums(inner.finish), receive=keeping_sums(inner.receive))
+    if side.nodes is not None:
+        _marks.add(work.finish, nodes=side.nodes)
+    kept, _ = mapped(side, work, client_map, shared._replace(params=common.params, extra=common.context), clients)
+    return Results(kept["message"], kept["remembered"], kept["sums"], kept["bytes"], kept.get("answered"))
+
+
+def only(sent: Sent, stays: Sequence[bool]) -> Sent:
+    """Some parts of what is sent, with None for the others."""
+    return Sent(*(x if yes else None for x, yes in zip(sent, stays, strict=True)))
 
 
 def _seen(shared: Shared, sent: Sent) -> Shared:

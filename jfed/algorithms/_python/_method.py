@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _torch, _validate
+from jfed import _marks, _torch, _validate
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
 from jfed.algorithms._builder import _first_keys, _phases
@@ -17,6 +17,8 @@ from jfed.algorithms._python._arrays import Arrays, copied
 from jfed.algorithms._python._on_device import GlobalModel
 from jfed.algorithms._python._programs import Programs
 from jfed.core import ClientWork, Tree
+
+SENT_MODEL = "sent model"
 
 
 class Method:
@@ -32,6 +34,7 @@ class Method:
       has_aggregated: whether a round has applied the defence.
       rounds: how many it has begun, in all its runs.
       global_model: moves the model between host and device.
+      nodes: those of its client map, if that sends the work to other machines.
     """
 
     def __init__(
@@ -44,13 +47,14 @@ class Method:
         state_dicts: bool,
         exchanges: int | None = None,
     ):
-        """`functions` are "round", "state" and "memory"."""
+        """`functions` are "round", "state", "memory" and "personal"."""
         self.where, self.work, self.model, self.options = where, work, model, options
         self._functions, self.memory = functions, functions["memory"]
         self.arrays, self.programs = Arrays(where, model, state_dicts), Programs(where)
         self.aggregator, self.has_aggregated = Aggregator(where, options.get("aggregator")), False
         self.state_dicts, self.exchanges = state_dicts, exchanges
         self.rounds, self.global_model = 0, GlobalModel()
+        self.nodes: _marks.Nodes | None = None
         self.steps_of = functools.cache(functools.partial(_steps_of, where, work))
         self._known: dict[int, _snapshots.Known] = {}  # by the seed of the present run
         self._read: tuple[_snapshots.Snapshot, Any] | None = None
@@ -98,6 +102,17 @@ class Method:
         memory = self._first_memory(first, i)
         self._structures[i] = jax.tree.structure(memory)
         return self._structures[i].unflatten(stored[i]) if i in stored else memory
+
+    def personal_model(self, now: Any, i: int) -> Tree:
+        """The model of a client in a `PythonState`; that of a site's state is the one which its server has sent."""
+        personal, at_clients = self._functions["personal"], now.at_clients.value
+        assert personal is not None
+        if SENT_MODEL in at_clients:
+            return at_clients[SENT_MODEL]
+        own = self.memory_of(now.first, at_clients.get("memory", {}), i)
+        params, own = (self.arrays.shown(copied(x)) for x in (now.params, own))
+        state = self.state_to_read(now.at_server, now.params, int(now.seed))
+        return self.arrays.taken(self.arrays.joined(personal(params, state, own, i)), "the personal model")
 
     def _first_memory(self, first: Tree, i: int) -> Tree:
         assert self.memory is not None

@@ -265,10 +265,14 @@ def mapped(
 
 def message_shapes(side: ClientSide, work: ClientWork, shared: Shared, clients: Cohort) -> Tree:
     """The shapes of the message that a client sends; `work` is that of `sending`."""
-    # A server of nodes has no examples, and some works read them as they start or finish.
-    rows = jax.tree.map(lambda x: x if len(x) else jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
-    shared = shared._replace(examples=rows)
+    shared = with_a_row(shared)
     return jax.eval_shape(lambda s, c: _send(side, s, c, work.start(s, c))[0].message, shared, first_of(clients))
+
+
+def with_a_row(shared: Shared) -> Shared:
+    """To trace a work by: a server of nodes has no examples, and some works read them as they start or finish."""
+    rows = jax.tree.map(lambda x: x if len(x) else jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
+    return shared._replace(examples=rows)
 
 
 def first_of(clients: Cohort) -> Cohort:

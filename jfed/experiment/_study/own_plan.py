@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import deploy
-from jfed.core import Population, Tree
+from jfed.core import Algorithm, Population, Tree
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, states, terms
 from jfed.experiment._study.agreement import Agreement
@@ -41,7 +41,7 @@ class Plan:
         terms.check_runs(cells, seeds)
         self.cells, self.seeds = list(cells), seeds
 
-    def evaluation(self, simulated: Evaluation) -> Evaluation:
+    def evaluation(self, algorithm: Algorithm, simulated: Evaluation) -> Evaluation:
         """A site evaluates as a simulation does."""
         return simulated
 

@@ -104,24 +104,27 @@ class Sites:
             {i: one._replace(arrays=[header, *one.arrays]) for i, one in requests.items()}, timeout
         )
 
-    def evaluation(self, simulated: Evaluation) -> Evaluation:
-        """The evaluation that asks the sites. A traced program only checks a cell, and gets the simulated one."""
+    def evaluation(self, algorithm: Algorithm, simulated: Evaluation) -> Evaluation:
+        """The evaluation that asks the sites. The checks of a cell get the simulated one."""
         by_client, places, metrics = simulated.by_client, list[int](), list[str]()
         last: list[Any] = [None, None, None]  # the state, the part and the scores that were asked for last
         assert by_client is not None
 
         def of_sites(state: Tree, part: Population, population: Population) -> Means:
-            if is_compiling():
+            def test(state: Tree) -> Means:
                 return by_client(state, part, population)
+
+            if self._only_checks():
+                return test(state)
             if not metrics:
-                places.extend(states.places_read(lambda state: by_client(state, part, population), state))
-                metrics.extend(jax.eval_shape(lambda state: by_client(state, part, population), state))
+                places.extend(states.places_tested(algorithm, test, state))
+                metrics.extend(test(state) if states.is_personal_in_python(algorithm) else jax.eval_shape(test, state))
             if last[0] is not state or last[1] is not part:
-                last[:] = state, part, self._scores(state, places, part, metrics)
+                last[:] = state, part, self._scores(algorithm, state, places, part, metrics)
             return last[2]
 
         def means(state: Tree, part: Population, population: Population) -> Means:
-            if is_compiling():
+            if self._only_checks():
                 return simulated.means(state, part, population)
             return with_root(_over_sites(of_sites(state, part, population), np.asarray(part.size)))
 
@@ -130,8 +133,8 @@ class Sites:
     def keep_personal(self, algorithm: Algorithm, state: Tree) -> None:
         """Lets each site keep its personal model of a state, which the server cannot make."""
         assert algorithm.personal is not None
-        places = states.places_read(functools.partial(_of_first_client, algorithm.personal), state)
-        answers = self._with_state(wire.KEEP, {}, state, places)
+        places = states.places_tested(algorithm, functools.partial(_of_first_client, algorithm.personal), state)
+        answers = self._with_state(wire.KEEP, {}, algorithm, state, places)
         self._warn_of_absent(answers, "it has no personal model of the round that the table reports", "Train anew")
 
     def deliver(self, cell: Cell, folder: Path, seeds: int) -> None:
@@ -141,6 +144,10 @@ class Sites:
             header = self._header_of(cell, seed) | {"paths": list(arrays)}
             answers = self._gathered(wire.KEEP, header, [np.asarray(x) for x in arrays.values()])
             self._warn_of_absent(answers, "it has no final model", "Run the same two commands again")
+
+    def _only_checks(self) -> bool:
+        """Whether an evaluation is traced, or called before any run, as that of a round in Python is."""
+        return is_compiling() or not self._header
 
     def _check_scores(self, cell: Cell, answers: Mapping[int, Json]) -> None:
         """Names the sites that keep their scores, and refuses a run that would choose its round without any."""
@@ -174,18 +181,23 @@ class Sites:
             raise ValueError(f"compare(listen=...): the study began with another {changed[0]}. Give another `out`.")
         return stored
 
-    def _scores(self, state: Tree, places: list[int], part: Population, metrics: list[str]) -> Means:
+    def _scores(
+        self, algorithm: Algorithm, state: Tree, places: list[int], part: Population, metrics: list[str]
+    ) -> Means:
         """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
-        answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, state, places)
+        answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, algorithm, state, places)
         self._warn_of_absent(answers, "an evaluation lacks its scores", "Compare rounds by the columns of single sites")
         of_sites = [answers.get(client, {}) for client in range(len(self.names))]
         scores: Any = {name: np.array([own.get(name, np.nan) for own in of_sites], float) for name in metrics}
         return scores
 
-    def _with_state(self, work: str, header: Json, state: Tree, places: list[int]) -> dict[int, Json]:
+    def _with_state(
+        self, work: str, header: Json, algorithm: Algorithm, state: Tree, places: list[int]
+    ) -> dict[int, Json]:
         """Asks each site once, with its part of some leaves of a state."""
         first = wire.packed(self._header | header | {"places": places})
-        return self._answers(work, {i: [first, *states.for_site(state, places, i)] for i in range(len(self.names))})
+        parts = [states.for_site(algorithm, state, places, i) for i in range(len(self.names))]
+        return self._answers(work, {i: [first, *own] for i, own in enumerate(parts)})
 
     def _ask_all(self, work: str, header: Json) -> list[Json]:
         """The answers of all sites; raises a `ValueError` if one refuses or does not come."""

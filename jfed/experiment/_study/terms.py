@@ -107,8 +107,13 @@ def _obstacle(cell: Cell) -> str:
     if not _declaration.of(made.algorithm).has_server or cell.clients.pooled:
         return "has no server"
     key, params = jax.random.key(0), jax.eval_shape(cell.model.init, jax.random.key(0))
-    if cell.workload.origin is not None and states.places_read(lambda x: of_clients(made.algorithm.init(x)), params):
+    starts_as_model = states.has_memory_in_python(made.algorithm)
+    if cell.workload.origin is not None and (
+        starts_as_model or states.places_read(lambda x: of_clients(made.algorithm.init(x)), params)
+    ):
         return "begins the state of each client with the model of start_from, which only the server has"
+    if _declaration.of(made.algorithm).in_python:  # whose server reads examples only as `train`
+        return ""
 
     def one_round(examples: Tree) -> Tree:
         state, own = made.algorithm.init(cell.model.init(key)), population._replace(examples=examples)

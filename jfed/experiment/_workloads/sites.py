@@ -21,7 +21,7 @@ class AtSites(examples.Examples):
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """That of a simulation, for which each site computes its own part."""
-        return self.sites.evaluation(super().evaluation(algorithm, declared, values))
+        return self.sites.evaluation(algorithm, super().evaluation(algorithm, declared, values))
 
     def description(self) -> Values:
         """Adds the agreement, which placeholders do not show."""

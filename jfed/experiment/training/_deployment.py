@@ -29,12 +29,15 @@ class Deployment:
 
     Attributes:
       has_nodes: whether the clients are nodes.
+      counts_unanswered: whether the traffic of a round has uploads that did not arrive; that of a round in Python has
+        none.
     """
 
     def __init__(self, run: report.Run, algorithm: Algorithm):
         nodes = _declaration.of(algorithm).nodes
         self._session: Any = nodes and nodes.session
         self._folder, self.has_nodes = run.folder, self._session is not None
+        self.counts_unanswered = not _declaration.of(algorithm).in_python
         self._stored = _stored_shapes(run)
         self._size = np.zeros(0, np.int64)
         self._members: set[int] | None = None  # the clients of a population that only has the sizes of nodes

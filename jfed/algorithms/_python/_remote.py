@@ -1,0 +1,103 @@
+"""Tells a node which exchange a round in Python asks for, which the node traces from its own copy of the method."""
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jfed import tree
+from jfed._storage import _snapshots
+from jfed._user_code import _python_state
+from jfed.algorithms._builder._at_client import AtClient
+from jfed.algorithms._python._exchange import Program, Sent, Task, only
+from jfed.algorithms._python._method import Method
+from jfed.algorithms._python._references import References
+from jfed.core import ClientMap, Cohort, Shared, Tree
+
+_OF_CLIENT = "begin", "loss", "gradient_term", "up", "path_length", "after_step", "trains"
+
+
+class Remote:
+    """A method in Python whose clients are nodes; the server and each node have one."""
+
+    def __init__(self, method: Method, functions: dict[str, Any]):
+        """`functions` are those that `in_python` was given."""
+        self.method = method
+        self._references = References(functions | {"work": method.work, "model": method.model})
+
+    def described(self, call: str, task: Task, sent: Sent, is_own: Sequence[bool], params: Tree) -> str:
+        """An exchange as JSON.
+
+        Args:
+          call: its name.
+          task: what clients do.
+          sent: what one of them gets.
+          is_own: whether each part of that differs from client to client.
+          params: the global model.
+
+        Returns:
+          The argument of `traced`.
+        """
+        values = {name: getattr(task.at_client, name) for name in _OF_CLIENT}
+        values |= {"optimizer": task.optimizer, "function": task.question, "compressed": task.compressed}
+        values |= jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), sent)._asdict()
+        try:
+            description = self._references.described(values, params)
+        except _snapshots.NotStorable as error:
+            raise ValueError(
+                f"{self.method.where}: in {call}, {error}, and nodes cannot make that from their own code. Send "
+                "arrays as the context, and make other objects outside the round."
+            ) from None
+        has_memory = task.at_client.memory is not None
+        return json.dumps([description, has_memory, list(is_own), _variables_of(task)])
+
+    def traced(self, text: str, params: Tree, memory: Tree, examples: Tree, client_map: ClientMap) -> Program:
+        """Makes the exchange that a server has described, and shows its work to a client map.
+
+        Args:
+          text: of `described`.
+          params: the initial model.
+          memory: like that of the client.
+          examples: the node's rows.
+          client_map: is called once, with shapes.
+
+        Returns:
+          Its program; a `ValueError` says what differs at the server.
+        """
+        description, has_memory, is_own, of_server = json.loads(text)
+        try:
+            values = self._references.made(description, params)
+        except LookupError as error:
+            raise ValueError(f"the server's round has other code, with {error}; run the same on both sides") from None
+        task, sent = self._task(values, has_memory=has_memory), tree.zeros(Sent(values["params"], values["context"]))
+        for name, own in _variables_of(task).items():
+            if of_server.get(name, own) != own:
+                both = f"{', '.join(of_server[name])} there and {', '.join(own)} here"
+                raise ValueError(f"the server's round has another `{name}` ({both}); build the same on both sides")
+        shared = Shared(None, examples, jax.random.key(0), jnp.int32(0))
+        program = Program(
+            task, self.method.options | {"client_map": client_map}, shared, sent, memory, self.method.nodes
+        )
+        state = {"uplink": program.first_uplink, "memory": memory, "sent": only(sent, is_own)}
+        one = Cohort(*[jnp.int32(0)] * 4, jnp.float32(1), state=state)
+        common = only(sent, [not yes for yes in is_own])
+        jax.eval_shape(program.run, shared, common, jax.tree.map(lambda x: jnp.asarray(x)[None], one))
+        return program
+
+    def _task(self, values: dict[str, Any], *, has_memory: bool) -> Task:
+        """Its work, model and memory are always the node's own."""
+        method, question = self.method, values["function"]
+        nested = method.arrays.nested if method.state_dicts and question is None else None
+        functions = {name: values[name] for name in _OF_CLIENT}
+        memory = method.memory if has_memory else None
+        at_client = AtClient(method.where, method.work, method.model, memory, **functions, nested=nested)
+        return Task(at_client, values["optimizer"], question, values["compressed"])
+
+
+def _variables_of(task: Task) -> dict[str, list[str]]:
+    """The numbers and words that the functions of clients read, by name. A node may have its own model and loss."""
+    functions = *(getattr(task.at_client, name) for name in _OF_CLIENT), task.question
+    plain = [(name, x) for name, x in _python_state.values(*functions) if isinstance(x, str)]
+    return {name: sorted({x for other, x in plain if other == name}) for name, _ in plain}
