@@ -12,11 +12,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import clients, tree
+from jfed import tree
 from jfed._storage import _snapshots
 from jfed._training import _exchanges
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._remote import Remote
+from jfed.clients import vectorised
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.deploy import _works
 from jfed.deploy._notes import Offer
@@ -85,9 +86,9 @@ class Exchanges:
     def _traced(self, exchange: str, who: str, memory: Tree, examples: Tree) -> tuple[_works.Own, Tree]:
         found = list[_works.Own]()
 
-        def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
-            found.append(_works.own_work(work, shared, cohort))
-            return tree.zeros(jax.eval_shape(functools.partial(clients.vectorised(), work), shared, cohort))
+        def look(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
+            found.append(_works.own_work(work, shared, clients))
+            return tree.zeros(jax.eval_shape(functools.partial(vectorised(), work), shared, clients))
 
         try:
             with _exchanges.under(_exchanges.LIMITS, self._terms.limits()):

@@ -65,6 +65,8 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
     again, for up to `timeout` seconds, and then raises a `ValueError`. If other nodes than those sampled may still
     train, it warns instead, and leaves the round out. The warnings of nodes are raised at the server too.
 
+    A method of `algorithms.in_python` makes a request of each of its calls. A node that does not answer gives no reply.
+
     Run the method by `jfed.run`, `experiment.record` or `method.round`, with the server on a CPU. On an accelerator,
     and in a function that you compile yourself, the nodes are called from within the program, where those of `here`
     could not use JAX.

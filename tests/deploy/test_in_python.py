@@ -17,6 +17,7 @@ from jfed import (
     algorithms,
     availability,
     clients,
+    compress,
     deploy,
     experiment,
     local,
@@ -44,7 +45,7 @@ def branching(work, mu=0.1, **options):
             losses = server.ask_clients(lambda got, client: scale * client.sum(lambda b: b.loss, got), params)
             worst = max(losses, key=lambda reply: float(reply.message)).id
             for _ in range(2):
-                (reply,) = server.train_clients(params, clients=[worst], trains=NET.is_head, steps=2)
+                (reply,) = server.train_clients(params, scale, clients=[worst], trains=NET.is_head, steps=2)
                 params = reply.message
             return params, state
         term = functools.partial(pulled, mu * scale)
@@ -55,11 +56,18 @@ def branching(work, mu=0.1, **options):
     return algorithms.in_python(round, work, NET, **options)
 
 
+def trains_twice(params, state, server):
+    return averaging(averaging(params, state, server)[0], state, server)
+
+
 KEEPING = local.sgd(models.cross_entropy(NET), optax.sgd(RATE, 0.5), batch_size=4, epochs=2, keep_optimizer=True)
 METHODS = {
     "branches": functools.partial(branching, WORK),
-    "memory and two uplinks": functools.partial(growing, WORK),
+    "a growing state": functools.partial(growing, WORK),
     "scaffold": functools.partial(scaffold, WORK, CLIENTS),
+    "residuals": functools.partial(
+        algorithms.in_python, trains_twice, WORK, uplink=compress.error_feedback(compress.top_k(0.3))
+    ),
     "a kept optimizer": functools.partial(fedavg, KEEPING),
 }
 
@@ -111,7 +119,7 @@ def test_a_silent_node_gives_no_reply_and_its_steps_do_not_count():
 
 @pytest.mark.slow
 def test_a_server_that_dies_between_two_exchanges_goes_on_with_restarted_nodes(tmp_path):
-    make, asked = METHODS["memory and two uplinks"], []
+    make, asked = METHODS["a growing state"], []
 
     class Dying(deploy.Here):
         def exchange(self, requests, timeout):
@@ -197,10 +205,6 @@ def test_a_description_makes_nothing_but_the_methods_own_functions(node):
 def asks_for_the_sum(params, state, server):
     server.ask_clients(lambda got, client: client.sum(lambda batch: batch.loss, got), params)
     return params, state
-
-
-def trains_twice(params, state, server):
-    return averaging(averaging(params, state, server)[0], state, server)
 
 
 @pytest.mark.slow

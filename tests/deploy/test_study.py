@@ -117,6 +117,16 @@ def test_a_study_gives_the_result_of_the_simulation_or_refuses_the_method_by_nam
         assert_equal_runs(studies.simulated(study, "simulated"), deployed)
 
 
+@pytest.mark.slow
+def test_a_site_is_sent_its_personal_model_of_a_round_in_python_and_no_other_sites(folder):
+    study, sent = studies.write_study(folder, sites=TWO, methods=[f"{ROUNDS}:last_replies"], rounds=1), []
+    sites = Tapped(studies.sites_of(study, folder / "sites"), lambda client, request: sent.append((client, request)))
+    studies.deployed(study, "deployed", sites)
+    to_first = b"".join(np.asarray(x).tobytes() for client, one in sent if client == 0 for x in one.arrays)
+    own, other = (max(model_in(folder / "sites" / name).values(), key=np.size).tobytes() for name in TWO)
+    assert own in to_first and other not in to_first
+
+
 def test_the_scaling_of_several_sites_is_that_of_their_pooled_rows():
     rng = np.random.default_rng(0)
     sites = [

@@ -207,6 +207,11 @@ def _run(
     return Results(kept["message"], kept["remembered"], kept["sums"], kept["bytes"], kept.get("answered"))
 
 
+def as_sent(got: tuple[Tree, Tree], client: Any) -> tuple[Tree, Tree]:
+    """The `begin` of clients that get a model and a context."""
+    return got
+
+
 def only(sent: Sent, stays: Sequence[bool]) -> Sent:
     """Some parts of what is sent, with None for the others."""
     return Sent(*(x if yes else None for x, yes in zip(sent, stays, strict=True)))

@@ -64,7 +64,8 @@ class References:
 class _Encoder(_snapshots.Encoder):
     def __init__(self, references: References, params: Tree):
         super().__init__(_snapshots.Known([], references.classes), adds_objects=False)
-        self._references, self._model = references, jax.tree.structure(params)
+        self._references = references
+        self._model: Any = jax.tree.structure(params)
 
     def _of_object(self, value: Any, path: str) -> list | None:
         if id(value) in self._references.paths:
@@ -117,7 +118,8 @@ class _Encoder(_snapshots.Encoder):
 class _Decoder(_snapshots.Decoder):
     def __init__(self, references: References, params: Tree, arrays: list[np.ndarray]):
         super().__init__(arrays, _snapshots.Known([], references.classes))
-        self._references, self._model = references, jax.tree.structure(params)
+        self._references = references
+        self._model: Any = jax.tree.structure(params)
 
     def _made(self, node: list) -> Any:
         match node:
@@ -133,7 +135,8 @@ class _Decoder(_snapshots.Decoder):
             case ["method", holder, name]:
                 return _method(self.value(holder), name)
             case ["local", factory, arguments, name]:
-                return _of_local(factory, *self.value(arguments), name)
+                args, kwargs = self.value(arguments)
+                return _of_local(factory, args, kwargs, name)
             case ["function", owner, name, place, own, sent, defaults]:
                 return self._function(_owner(self._references, owner), name, place, own, sent, defaults)
         value = super()._made(node)

@@ -11,7 +11,7 @@ from jfed import tree
 from jfed._storage import _snapshots
 from jfed._user_code import _python_state
 from jfed.algorithms._builder._at_client import AtClient
-from jfed.algorithms._python._exchange import Program, Sent, Task, only
+from jfed.algorithms._python._exchange import Program, Sent, Task, as_sent, only
 from jfed.algorithms._python._method import Method
 from jfed.algorithms._python._references import References
 from jfed.core import ClientMap, Cohort, Shared, Tree
@@ -25,7 +25,7 @@ class Remote:
     def __init__(self, method: Method, functions: dict[str, Any]):
         """`functions` are those that `in_python` was given."""
         self.method = method
-        self._references = References(functions | {"work": method.work, "model": method.model})
+        self._references = References(functions | {"work": method.work, "model": method.model, "as_sent": as_sent})
 
     def described(self, call: str, task: Task, sent: Sent, is_own: Sequence[bool], params: Tree) -> str:
         """An exchange as JSON.
@@ -81,7 +81,8 @@ class Remote:
             task, self.method.options | {"client_map": client_map}, shared, sent, memory, self.method.nodes
         )
         state = {"uplink": program.first_uplink, "memory": memory, "sent": only(sent, is_own)}
-        one = Cohort(*[jnp.int32(0)] * 4, jnp.float32(1), state=state)
+        zero = jnp.int32(0)
+        one = Cohort(zero, zero, zero, zero, jnp.float32(1), state=state)
         common = only(sent, [not yes for yes in is_own])
         jax.eval_shape(program.run, shared, common, jax.tree.map(lambda x: jnp.asarray(x)[None], one))
         return program

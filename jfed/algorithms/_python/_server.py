@@ -22,7 +22,7 @@ from jfed.algorithms._builder._forward import Forward
 from jfed.algorithms._builder._phases import Phase, Trains
 from jfed.algorithms._python import _aggregation, _arrays, _on_device
 from jfed.algorithms._python._clients import Clients, Slot
-from jfed.algorithms._python._exchange import Task
+from jfed.algorithms._python._exchange import Task, as_sent
 from jfed.algorithms._python._method import Method, seed_of
 from jfed.algorithms._python._programs import call_of
 from jfed.algorithms._python._reply import Reply, without_reading
@@ -143,7 +143,7 @@ class PythonServer(Server):
             raise ValueError(f"{method.where}: in {call}, `after_step` may change the steps. Leave out path_length.")
         if steps is not None and epochs is not None:
             raise ValueError(f"{method.where}: {call} gets steps and epochs. Leave out one of them.")
-        begin = _as_sent if begin is None and context is not None else begin
+        begin = as_sent if begin is None and context is not None else begin
         memory = None if up is None else method.memory
         at_client = AtClient(
             method.where, method.work, method.model, memory, begin, loss, gradient_term, up, path_length, after_step
@@ -342,10 +342,6 @@ class _Training:
             return _server_training.trained(method.where, method.work, method.model, *given)
 
         self.run = _cores.jit_round(train)
-
-
-def _as_sent(got: tuple[Tree, Tree], client: Client) -> tuple[Tree, Tree]:
-    return got
 
 
 def _entries(compressed: bool | Sequence[str]) -> bool | tuple[str, ...]:
