@@ -41,7 +41,7 @@ _CHALLENGE = "md5" if sys.version_info < (3, 12) else "sha256"  # of multiproces
 _HANDSHAKE = 10.0  # seconds
 _HELLO = 2**24  # bytes of a greeting, at most
 _ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without TLS
-_TAKEN = "another process has joined with the same number; give each a number of its own."
+_TAKEN = "another process has joined with the same number or name; give each its own, and start this one again."
 _BOTH_TLS = "give tls= on both sides, with certificates that they trust."
 _CREDENTIAL = "A server with authority= needs a node's credential= to be a valid certificate of that authority."
 _GOODBYE = 5.0  # seconds that members have to close their connections

@@ -67,7 +67,7 @@ def contents(value: Any) -> Hashable | None:
     if isinstance(value, np.ndarray | np.generic) and value.dtype != object:
         return value.shape, value.dtype, zlib.crc32(value.tobytes())
     if isinstance(value, jax.Array) and _validate.is_concrete(value) and not value.ndim:
-        return None if value.is_deleted() else (value.dtype, value.weak_type, _bytes_of(value))
+        return None if value.is_deleted() else (value.dtype, jax.typeof(value).weak_type, _bytes_of(value))
     if _torch.is_a(value, "Tensor"):
         return _Itself(id(value), value), 0 if value.is_inference() else value._version
     if isinstance(value, np.random.Generator):

@@ -25,6 +25,7 @@ class Asker:
 
     Attributes:
       columns: those that a node has reported first, which stand for the server's if it has none.
+      passed_over: the clients without whose nodes a round of this run has gone on.
     """
 
     def __init__(self, nodes: Any, timeout: float):
@@ -35,13 +36,14 @@ class Asker:
         self._given_up = set[int]()  # missing nodes for which a round has waited in vain
         self._timeouts = collections.Counter[int]()  # that each node has cost since its last answer
         self._rests = collections.Counter[int]()  # rounds until it is asked again
+        self.passed_over = set[int]()
         self._refusal = ""  # the last warning of the transport
         self._heard = set[tuple[int, messages.Doubt]]()
 
     def begin(self) -> None:
         """Forgets what belongs to an earlier run."""
         self.columns, self._refusal = {}, ""
-        for known in (self._given_up, self._timeouts, self._rests, self._heard):
+        for known in (self._given_up, self._timeouts, self._rests, self._heard, self.passed_over):
             known.clear()
 
     def __call__(self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]) -> Answers:
@@ -82,7 +84,8 @@ class Asker:
                 f"deploy.over: round {number} could not train, since {why}; start the nodes and resume the run, or "
                 f"raise timeout. {self._refusal}".strip()
             )
-        what = f"deploy.over: a round was left out, since {why}"
+        offer = _notes.offer_in(next(iter(requests.values())).offer)
+        what = f"deploy.over: {'an exchange' if offer and offer.exchange else 'a round'} was left out, since {why}"
         messages.warn(messages.DoubtfulTraining, what, "Start the nodes, or sample more of them")
 
     def known(self) -> set[int]:
@@ -146,6 +149,7 @@ class Asker:
                 _notes.warn_again(who, doubt)
 
     def _tell_silent(self, clients: Collection[int]) -> None:
+        self.passed_over.update(clients)
         if clients:
             tell(f"no answer from {self.listed(clients)}; the round goes on without")
 

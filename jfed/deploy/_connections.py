@@ -83,6 +83,10 @@ class Processes:
             try:
                 replies = {i: threads.submit(self._ask, i, lines[i], requests[i], timeout, others_done) for i in lines}
                 wait([reply for client, reply in replies.items() if client not in late])
+            except BaseException:  # such as Ctrl-C: the threads would wait for slow nodes, which now connect again
+                for client, line in lines.items():
+                    self._members.drop(client, line)
+                raise
             finally:
                 others_done.set()
         answers = {client: reply.result() for client, reply in replies.items()}

@@ -31,7 +31,7 @@ class Exchanges:
     """The exchanges that nodes of one method were asked for.
 
     Attributes:
-      first: the client state before any; no array if the method keeps nothing at clients.
+      first: the client state before any; no array if the method keeps nothing at clients, and has no budget.
     """
 
     def __init__(self, remote: Remote, params: Tree, terms: Terms):
@@ -44,7 +44,7 @@ class Exchanges:
         self._remote, self._params, self._terms = remote, jax.tree.map(jnp.asarray, params), terms
         method = remote.method
         has_state = method.memory is not None or "uplink" in method.options or isinstance(method.work, KeepingWork)
-        self.first = _stored({}) if has_state else []
+        self.first = _stored({}) if has_state or terms.updates is not None else []
         self._works: dict[tuple, tuple[_works.Own, Tree]] = {}  # each with the first state of its uplink
         self._lock = threading.Lock()
 

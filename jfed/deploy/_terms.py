@@ -86,13 +86,13 @@ class Terms(NamedTuple):
         if self.updates is not None:
             raise ValueError(f"{where}(memory=None): a restart would renew the node's budget; give memory= a path.")
 
-    def charged(self, who: str, spent: Spent, request: Request) -> Spent:
-        """What is spent after the update that a request asks for; refuses one that the budget does not cover."""
+    def charged(self, who: str, spent: Spent, request: Request, cost: int = 1) -> Spent:
+        """What is spent after an update that counts as `cost`; refuses one that the budget does not cover."""
         if self.updates is None:
             return spent
         before = -(-spent.updates * self.updates // max(spent.out_of, 1))  # other noise has used the same share
         last_round = -1 if request.used == 0 else spent.round  # in a new run, all rounds so far were others
-        updates = before + (max(request.round - last_round, 1) if self.is_sampled else 1)
+        updates = before + (max(request.round - last_round, 1) if self.is_sampled else 1) + cost - 1
         if updates > self.updates:
             raise ValueError(
                 f"{who}: its privacy budget is spent, so it stops; a new memory= file grants a further one, "
@@ -100,18 +100,22 @@ class Terms(NamedTuple):
             )
         return Spent(updates, request.round, self.updates)
 
-    def check_request(self, who: str, rows: int, one: _works.Own, arrays: Sequence, times: int) -> None:
-        """Refuses a request that would cost more than one update of the budget."""
+    def cost_of(self, who: str, rows: int, one: _works.Own, arrays: Sequence, times: int, *, in_python: bool) -> int:
+        """The updates of the budget that a request costs; more than one is refused, unless a round in Python asks."""
         _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
         if size > rows:
             raise ValueError(f"{who}: it has {rows} rows, and the run counts on {size}; give it those that it had.")
         if self.updates is None:
-            return
+            return 1
         cure = "which its budget does not cover; use the sampler of privacy.mechanism"
         if times > 1:
             raise ValueError(f"{who}: the server would count its update {times} times, {cure}.")
-        if one.work.by_example and (start != 0 or size != rows or steps > one.work.steps(np.int32(rows))):
+        if not one.work.by_example:
+            return 1
+        cost = max(math.ceil(steps / max(int(one.work.steps(np.int32(rows))), 1)), 1)
+        if start != 0 or size != rows or (cost > 1 and not in_python):
             raise ValueError(f"{who}: the server asks for {steps} steps on {size} of its {rows} rows, {cure}.")
+        return cost
 
     def limits(self) -> Limits | None:
         """Lets an exchange of a round in Python find out whether the noise of the budget covers its message."""

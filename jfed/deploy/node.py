@@ -192,7 +192,7 @@ class Node:
         if flaw := misfit(arrays, like):
             raise ValueError(f"{who}: the server has sent {flaw}; run the same version on both sides.")
         arrays = [np.asarray(x, expected.dtype) for x, expected in zip(arrays, like, strict=True)]
-        self._terms.check_request(who, self.rows, one, arrays, times)
+        cost = self._terms.cost_of(who, self.rows, one, arrays, times, in_python=self._in_python is not None)
         memory = self._memory_before(request, offer or _notes.Offer())
         noises = _works.noises(one.work, one.client, one.remembered)
         # Noise that only suffices in a sum must be new, since sums of different nodes would show it.
@@ -200,17 +200,18 @@ class Node:
         if memory.last is not None and memory.last.request == digest:
             update, spent = memory.last, memory.spent
         else:
-            spent = self._terms.charged(who, memory.spent, request) if noises else memory.spent
+            spent = self._terms.charged(who, memory.spent, request, cost) if noises else memory.spent
             if spent.updates and not memory.spent.updates:
                 tell(f"{who}: its memory has no update yet, so its privacy budget of {spent.out_of} begins now")
             update = _memory.Update(digest, *self._updated(one, arrays, memory.states[-1][1], offer))
         after = memory.after(request.number, update, spent, offer.saved if offer else 0)
+        is_private = bool(noises) or self._terms.updates is not None
         if not _works.is_masked(one.client):
             self._memory = after
-            return update.sent, bool(noises)
+            return update.sent, is_private
         member = _masking.Member(self.client, request.number, one, update.sent, times=times, fewest=self._terms.fewest)
         self._memory, self._waiting = memory, _Waiting(member, after)
-        return member.advertised, bool(noises)
+        return member.advertised, is_private
 
     def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Own:
         """This node's own work of the name that a request has."""
@@ -240,12 +241,13 @@ class Node:
         """The memory up to the last answer that the server has used; refuses if it is lost."""
         has_budget = self._terms.updates is not None
         try:
-            return self._memory.before(request, offer, self._first, has_budget=has_budget)
+            # A round in Python also has answers that cost nothing, so its client state stands for the account.
+            return self._memory.before(request, offer, self._first, has_budget=has_budget and self._in_python is None)
         except LookupError as error:
             what = "what it has spent of its privacy budget" if has_budget else "its client state"
             raise ValueError(
                 f"{who_is(self)}: its memory lacks {what} after round {error}, from which the server goes on; start it "
-                "with the memory= file that it had in this run, or begin a new run."
+                "with the memory= file that it had in this run (a site: with its --out), or begin a new run."
             ) from None
 
     def _updated(self, one: _works.Own, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
@@ -317,7 +319,8 @@ class Node:
         shared = shared._replace(examples=examples)
         if one.work.send is not None:
             client = client._replace(state=client.state | restored(memory, one.remembered))
-        if _works.noises(one.work, client) and not self._terms.simulated_noise:
+        has_noise, has_budget = bool(_works.noises(one.work, client)), self._terms.updates is not None
+        if (has_noise or has_budget) and not self._terms.simulated_noise:  # with a secret it also keeps its loss
             if _works.is_federated(client):
                 client = client._replace(state=client.state | {"secret": _secrets.as_key(secret)})
             else:
@@ -325,6 +328,8 @@ class Node:
 
         def finish(shared: Shared, client: Cohort, carry: Tree) -> tuple[Tree, Tree]:
             sent = finished(one.work, shared, client, carry)
+            if has_budget and not has_noise:  # an exchange of a round in Python, whose memory may depend on examples
+                sent = sent._replace(finite=jnp.asarray(True))
             after = client.state if one.work.send is None else one.work.finish(shared, client, carry)[0]["remembered"]
             return (sent, after), ()
 

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import io
 import os
+import signal
 import sys
 import time
 import traceback
@@ -175,6 +176,11 @@ def as_script(main: Callable[[], None]) -> None:
     _machine.avoid_hanging_cache()
     try:
         main()
+    except KeyboardInterrupt:
+        if os.environ.get("JFED_TRACEBACK"):
+            raise
+        print("interrupted", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)
     except Exception as error:
         alone = not jax.distributed.is_initialized()
         if os.environ.get("JFED_TRACEBACK") or not isinstance(error, ValueError | OSError):

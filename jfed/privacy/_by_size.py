@@ -49,6 +49,10 @@ class Accounts:
     fewest_batches: tuple[int, ...]
     is_poisson: bool
 
+    def __repr__(self) -> str:
+        """Labels its noise, which is equal if it was calibrated twice, as at a site."""
+        return f"Accounts({self.noises}, {self.fewest_batches}, {self.batch_size}, {self.is_poisson})"
+
     @functools.cached_property
     def noises(self) -> list[float]:
         """The noise multiplier of each class."""

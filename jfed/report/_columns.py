@@ -385,7 +385,7 @@ def to_target(result: "Comparison", cost: str) -> Column:
 def _over_seeds(result: "Comparison", title: str, values: Mapping[_Key, np.ndarray], order: Callable | None) -> Column:
     """A column in which the cells without `values` are empty or waiting."""
     entries = [values.get(key, "" if result.has(*key) else "waiting") for key in keys_of(result)]
-    return Column(title, entries, order, "not finite", _diverged(result))
+    return Column(title, entries, order, "no value", _diverged(result))
 
 
 def _diverged(result: "Comparison") -> list[np.ndarray]:

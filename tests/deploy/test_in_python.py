@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from helpers import python_rounds
 from helpers.cases import cases
 from helpers.plain_net import PARAMS, RATE, WORK
 from helpers.python_rounds import averaging, fedavg, growing, scaffold
@@ -21,6 +22,7 @@ from jfed import (
     deploy,
     experiment,
     local,
+    messages,
     models,
     privacy,
     report,
@@ -139,7 +141,7 @@ def test_a_server_that_dies_between_two_exchanges_goes_on_with_restarted_nodes(t
         return params
 
     first, second = (deploy.here(make, PARAMS, POPULATION) for _ in range(2))
-    with pytest.raises(BaseException, match="KeyboardInterrupt|^$"):
+    with pytest.raises(KeyboardInterrupt):
         recorded(Dying(list(first._nodes.values())))
     with pytest.raises(Exception, match="its memory lacks its client state"):
         recorded(second)
@@ -192,13 +194,13 @@ def test_what_a_function_reads_and_cannot_travel_is_named(held, match):
         ["known", "round.os.system"],
         ["function", ["optax", "os", "makedirs"], "makedirs", 0, {}, [], ["list", [None, None]]],
         ["local", "_terms", ["list", [["tuple", []], ["dict", []]]], None],
-        ["record", [["pid", 1], ["fd", 1], ["events", 1], ["data", 1]], "selectors", "SelectorKey"],
+        ["record", [["fileobj", 1], ["fd", 1], ["events", 1], ["data", 1]], "selectors", "SelectorKey"],
         ["method", "text", "format"],
     ],
 )
 def test_a_description_makes_nothing_but_the_methods_own_functions(node):
     references = References({"round": lambda: os.getcwd()})
-    with pytest.raises((LookupError, ValueError)):
+    with pytest.raises(LookupError):
         references.made([[["loss", node]], []], PARAMS)
 
 
@@ -225,3 +227,53 @@ def test_the_noise_of_a_node_is_its_secret_and_its_loss_stays_there():
     close(known.params, expected.params)
     assert np.abs(secret.params["head"]["b"] - expected.params["head"]["b"]).max() > 1e-3
     assert np.isnan(log["loss"]).all()
+
+
+@pytest.mark.slow
+def test_an_exchange_without_noise_costs_nothing_and_shows_no_loss():
+    def round(params, state, server):
+        server.train_clients(params, compressed=False, up=lambda first, last, context, client: ((), last))
+        return params, state
+
+    uplink = privacy.local_gaussian(clip=1.0, noise=0.5)
+    make = functools.partial(algorithms.in_python, round, WORK, memory=lambda params: params, uplink=uplink)
+    with pytest.warns(messages.NoPrivacyGuarantee):  # the server knows of no budget
+        _, log = deployed(make, deploy.here(make, PARAMS, POPULATION, budget=1), rounds=3)
+    assert np.isnan(log["loss"]).all() and log["reports"].all()
+
+
+@pytest.mark.slow
+def test_longer_training_under_dp_sgd_costs_several_updates():
+    def round(params, state, server):
+        return server.mean(server.train_clients(params, clients=[3], epochs=4)), state
+
+    make = functools.partial(algorithms.in_python, round, privacy.private_examples(WORK, clip=1, noise=1, batch_size=4))
+    nodes = deploy.here(make, PARAMS, POPULATION, budget=3)
+    deployed(make, nodes, rounds=1, sampler=sampling.full(steps=WORK.steps))
+    with pytest.raises(Exception, match="budget is spent"):
+        deployed(make, nodes, rounds=1, sampler=sampling.full(steps=WORK.steps))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::jfed.messages.JfedWarning")
+def test_a_variable_that_changes_at_the_server_only_is_refused():
+    class Anchored:
+        anchor = np.zeros(3, np.float32)
+
+        def round(self, params, state, server):
+            self.anchor = params["head"]["b"] + 1
+            return server.mean(server.train_clients(params, loss=self.loss)), state
+
+        def loss(self, batch, context):
+            return batch.loss + jnp.sum((batch.params["head"]["b"] - self.anchor) ** 2)
+
+    def make(**options):
+        return algorithms.in_python(Anchored().round, WORK, NET, **options)
+
+    with pytest.raises(ValueError, match="clients read `.*anchor`, which has changed at the server only"):
+        deployed(make, deploy.here(make, PARAMS, POPULATION))
+
+
+def test_only_the_functions_that_a_method_names_in_a_module_are_known():
+    known = References({"round": lambda: python_rounds.averaging}).values.values()
+    assert python_rounds.averaging in known and python_rounds.record not in known

@@ -8,13 +8,14 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 
 from jfed import core, data, deploy, messages
 from jfed._distributed import _transport
-from jfed.deploy import _memory, _terms, _works
+from jfed.deploy import _connections, _memory, _terms, _works
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE))
@@ -195,6 +196,17 @@ def test_a_node_that_stops_later_leaves_the_run_to_the_others(door):
     with pytest.warns(messages.DoubtfulTraining, match="has left the run: its privacy budget is spent"):
         assert [list(others.exchange({i: asked(t + 1, 1.0)}, 30)) for t, i in enumerate((0, 1, 0))] == [[0], [], [0]]
     assert ended()
+
+
+def test_an_interrupted_server_does_not_wait_for_a_slow_node(door, monkeypatch):
+    (address, there), may_answer = door, threading.Event()
+    beside(deploy.run_node, Fake(0, lambda request: may_answer.wait(60) and []), address, authkey=nodes.AUTHKEY)
+    others = appeared(there)
+    monkeypatch.setattr(_connections, "wait", mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        others.exchange({0: asked(1, 1.0)}, 60)
+    assert not others._members.lines
+    may_answer.set()
 
 
 def test_the_first_of_two_nodes_of_one_number_is_told(door):

@@ -321,6 +321,28 @@ def test_a_site_that_is_away_at_the_end_gets_its_model_when_the_commands_run_aga
 
 
 @pytest.mark.slow
+def test_a_round_in_python_spends_the_budget_of_a_private_study(folder):
+    options = {"methods": [f"{ROUNDS}:averaging"], "privacy": "example:8", "public_data": "public.csv", "rounds": 2}
+    study = studies.write_study(folder, sites=TWO, **options)
+    result = studies.deployed(study, "deployed", studies.sites_of(study, folder / "sites"))
+    assert 7.9 < result.final(result.cells[0].method, metric="epsilon")[0] <= 8
+
+
+@pytest.mark.slow
+def test_the_folder_names_a_site_that_missed_rounds_or_has_one_class(folder):
+    table = pd.read_csv(folder / "va.csv")
+    table[table.disease == "yes"].to_csv(folder / "va.csv", index=False)
+    study = studies.write_study(folder, sites=["hungary", "va"])
+    nodes = Tapped(studies.sites_of(study, folder / "sites"), lambda client, one: client == 0 and one.round == 1)
+    with pytest.warns(messages.ResultInDoubt):
+        result = studies.deployed(study, "out", nodes)
+    kept_warnings = "".join(file.read_text() for file in (folder / "out").rglob("jfed_warnings.json"))
+    assert "node hungary gave no answer in some rounds" in kept_warnings and "node va gave" not in kept_warnings
+    assert "site 'va' has no auc, since it has too few classes" in kept_warnings
+    assert "all are sampled" in result.description and "no value" in str(result)
+
+
+@pytest.mark.slow
 def test_a_site_that_returns_with_another_table_is_checked_as_a_new_one(folder):
     study = studies.write_study(folder, sites=["hungary", "va"], rounds=1)
     studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))

@@ -8,6 +8,13 @@ from jfed import algorithms
 sub = optax.tree.sub
 
 
+def averaging(work, **options):
+    def round(params, state, server):
+        return server.mean(server.train_clients(params)), state
+
+    return algorithms.in_python(round, work, **options)
+
+
 def scaffold(work, num_clients, **options):
     def up(first, last, c, client):
         control = jax.tree.map(lambda d, length, c: d / length - c, sub(first, last), client.path_length, c[0])

@@ -356,9 +356,23 @@ FAULTS = [
     Fault(
         "a round in Python: a description makes records of any library",
         "jfed/algorithms/_python/_references.py",
-        'if node[0] == "record" and not _is_trusted(value):',
+        'if node[0] == "record" and not (is_inert or self._references.is_own(type(value))):',
         "if False:",
         "tests/deploy/test_in_python.py -k nothing_but",
+    ),
+    Fault(
+        "a round in Python: a node with a budget sends the loss of an exchange without noise",
+        "jfed/deploy/node.py",
+        "if (has_noise or has_budget) and not",
+        "if has_noise and not",
+        "tests/deploy/test_in_python.py -k without_noise",
+    ),
+    Fault(
+        "a round in Python: longer training costs one update",
+        "jfed/deploy/_terms.py",
+        " + cost - 1",
+        "",
+        "tests/deploy/test_in_python.py -k longer_training",
     ),
     Fault(
         "a round in Python: a site gets the models of all sites",

@@ -87,6 +87,7 @@ class Clients:
         self._answered: set[int] = set()  # nodes
         if method.nodes is not None:
             method.nodes.session.begin_exchanges(round)
+            method.nodes.made.remote.begin_round()
 
     def slot_of(self, call: str, i: Any) -> Slot:
         """A client as the sampler has drawn it; any other completes its work."""
@@ -250,6 +251,8 @@ class Clients:
         uplink = f"{number} {tree.described(program.first_uplink)}"
         uplinks, nodes = self.stored[uplink], self._method.nodes
         if nodes is not None:
+            if len({one.slot.id for one in asked}) < len(asked):  # a node trains once for all its slots of a request
+                count = _arrays.slots_for(len(asked), count)
             nodes.session.announce(nodes.made.remote.described(call, task, sent, is_own, self._params), uplink)
         for first in range(0, len(asked), count):
             some = asked[first : first + count]
@@ -323,7 +326,7 @@ class Clients:
         self._sums += [trained] if trained else []
         sent = jax.tree.leaves(asked.sent.params)
         starts = [None if i is None else sent[i] for i in places]
-        are_trained, has_noise = [i is not None for i in places], asked.program.has_noise
+        are_trained, has_noise = [i is not None for i in places], asked.program.has_noise or self._allowance.is_private
         when = int(self._round), asked.seconds
         return Reply(slot.id, None, slot.size, slot.weight, steps, loss, has_noise, are_trained, starts, *when)
 

@@ -3,7 +3,7 @@
 No code travels. What the method reached when it was made is named by its *path*, such as `round.pulled`. A function
 that the round has defined is named by its place in the code around it, with the round's variables that it reads. The
 same holds for the functions within optax's transforms, and a part of `jfed.local` is named by the call that made it.
-So a server can only combine the node's own functions.
+So a server can only combine functions that the node's own method names.
 """
 
 import collections
@@ -24,6 +24,7 @@ from jfed._user_code import _variables
 from jfed.core import Tree
 
 _MOST_ENTRIES = 1024  # of all arrays that the functions of an exchange read from the round
+_NOT_OWN = {*_variables.LIBRARIES, *sys.stdlib_module_names}
 
 
 class References:
@@ -32,14 +33,17 @@ class References:
     Attributes:
       values: the functions and objects, by their paths.
       classes: the user's.
+      words: the names in the user's code.
     """
 
     def __init__(self, roots: Mapping[str, Any]):
         """`roots` are the arguments of `in_python`."""
-        self.values = dict(_walked(roots))
+        self._package = _variables.package_of(getattr(roots["round"], "__self__", roots["round"]))
+        self.values = dict(self._walked(roots))
         self.paths = {id(value): path for path, value in self.values.items()}
         self.classes = [x for x in self.values.values() if isinstance(x, type)]
-        own = {path: x for path, x in self.values.items() if inspect.isfunction(x) and _variables.is_users(x)}
+        own = {path: x for path, x in self.values.items() if inspect.isfunction(x) and self.is_own(x)}
+        self.words = {word for x in own.values() for word in _variables.words_in(x.__code__)}
         self.owners = {id(code): path for path, x in own.items() for code in _codes_in(x.__code__)}
         self.cells = {id(cell): [path, name] for path, x in own.items() for name, cell in _cells_of(x).items()}
 
@@ -59,6 +63,60 @@ class References:
         arrays = [np.frombuffer(bytes.fromhex(data), dtype).reshape(shape) for dtype, shape, data in stored]
         decoder = _Decoder(self, params, arrays)
         return {name: decoder.value(node) for name, node in outline}
+
+    def is_own(self, value: Any) -> bool:
+        """Whether a function, a class or a module is the user's, as is the package of a round that is installed."""
+        is_installed = _package_of(value) == self._package and self._package not in _NOT_OWN
+        return is_installed or _variables.is_users(value)
+
+    def is_trusted(self, value: Any) -> bool:
+        """Whether a function, a class or an object is the user's, or of a library that only computes."""
+        if isinstance(value, functools.partial):
+            return self.is_trusted(value.func)
+        owner = value if isinstance(value, type) or inspect.isfunction(value) else type(value)
+        return _package_of(owner) in (*_variables.LIBRARIES, "jaxlib") or self.is_own(owner)
+
+    def _walked(self, roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        """Each function and object that the roots reach, with its shortest path, which is the same under any Python."""
+        waiting, seen = collections.deque(roots.items()), dict[int, Any]()
+        while waiting:
+            path, value = waiting.popleft()
+            if id(value) in seen or isinstance(value, str | bytes | int | float | np.ndarray | np.generic | None):
+                continue
+            seen[id(value)] = value
+            if self.is_trusted(value) and not isinstance(value, jax.Array | types.ModuleType):
+                yield path, value
+            waiting.extend((f"{path}.{name}", x) for name, x in self._held_by(value).items())
+
+    def _held_by(self, value: Any) -> Mapping[Any, Any]:
+        """What a value holds by name; the functions of libraries stay closed."""
+        if inspect.isfunction(value):
+            return self._named_by(value) if self.is_own(value) else {}
+        if inspect.ismethod(value):
+            return {"self": value.__self__}
+        if isinstance(value, functools.partial):
+            return {"func": value.func, "args": value.args, "keywords": value.keywords}
+        if isinstance(value, type):
+            bases = [base for base in reversed(value.__mro__) if self.is_own(base)]
+            return {name: inspect.unwrap(x) for base in bases for name, x in vars(base).items() if callable(x)}
+        if type(value) in (list, tuple):
+            return dict(enumerate(value))
+        if self.is_own(type(value)):
+            return {**_variables.members(value), "class": type(value)}
+        is_record = isinstance(value, tuple | dict) or dataclasses.is_dataclass(value)
+        return _variables.members(value) if is_record else {}
+
+    def _named_by(self, function: types.FunctionType) -> dict[str, Any]:
+        """The variables of a function, and of the user's modules among them only the attributes that it names."""
+        words = sorted({*_variables.words_in(function.__code__)})
+        variables = {name: function.__globals__[name] for name in words if name in function.__globals__}
+        variables |= _variables.closure_of(function) | {"defaults": (function.__defaults__, function.__kwdefaults__)}
+        waiting, seen = list(variables.items()), set[int]()
+        for path, x in waiting:
+            if isinstance(x, types.ModuleType) and self.is_own(x) and id(x) not in seen:
+                seen.add(id(x))
+                waiting += [(f"{path}.{name}", vars(x)[name]) for name in words if name in vars(x)]
+        return dict(waiting)
 
 
 class _Encoder(_snapshots.Encoder):
@@ -133,16 +191,25 @@ class _Decoder(_snapshots.Decoder):
                 function, args, keywords = self.value(parts)
                 return functools.partial(function, *args, **keywords)
             case ["method", holder, name]:
-                return _method(self.value(holder), name)
+                return self._method(self.value(holder), name)
             case ["local", factory, arguments, name]:
                 args, kwargs = self.value(arguments)
                 return _of_local(factory, args, kwargs, name)
             case ["function", owner, name, place, own, sent, defaults]:
                 return self._function(_owner(self._references, owner), name, place, own, sent, defaults)
         value = super()._made(node)
-        if node[0] == "record" and not _is_trusted(value):
+        is_inert = self._references.is_trusted(value) and not callable(value)
+        if node[0] == "record" and not (is_inert or self._references.is_own(type(value))):
             raise LookupError(type(value).__name__)
         return value
+
+    def _method(self, holder: Any, name: str) -> types.MethodType:
+        """A method that the user's code names, of an object that it has or of one of its own classes."""
+        references, function = self._references, inspect.getattr_static(type(holder), name, None)
+        is_known = id(holder) in references.paths or references.is_own(type(holder))
+        if not (inspect.isfunction(function) and is_known and name in references.words):
+            raise LookupError(name)
+        return types.MethodType(function, holder)
 
     def _function(
         self, owner: types.FunctionType, name: str, place: int, own: dict, sent: list, defaults: Any
@@ -158,52 +225,6 @@ class _Decoder(_snapshots.Decoder):
         return function
 
 
-def _walked(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Each function and object that the roots reach, with its shortest path, which is the same under any Python."""
-    waiting, seen = collections.deque(roots.items()), dict[int, Any]()
-    while waiting:
-        path, value = waiting.popleft()
-        if id(value) in seen or isinstance(value, str | bytes | int | float | np.ndarray | np.generic | None):
-            continue
-        seen[id(value)] = value
-        if _is_trusted(value) and not isinstance(value, jax.Array | types.ModuleType):
-            yield path, value
-        waiting.extend((f"{path}.{name}", x) for name, x in _held_by(value).items())
-
-
-def _held_by(value: Any) -> Mapping[Any, Any]:
-    """What a value holds by name; the functions of libraries stay closed."""
-    if inspect.isfunction(value):
-        if not _variables.is_users(value):
-            return {}
-        names = sorted({*_variables.words_in(value.__code__)} & value.__globals__.keys())
-        defaults = {"defaults": (value.__defaults__, value.__kwdefaults__)}
-        return {name: value.__globals__[name] for name in names} | _variables.closure_of(value) | defaults
-    if inspect.ismethod(value):
-        return {"self": value.__self__}
-    if isinstance(value, functools.partial):
-        return {"func": value.func, "args": value.args, "keywords": value.keywords}
-    if isinstance(value, type):
-        return {x.__name__: x for x in _variables.methods_of(value)}
-    if isinstance(value, types.ModuleType):
-        return {name: x for name, x in vars(value).items() if name[:2] != "__"} if _variables.is_users(value) else {}
-    if type(value) in (list, tuple):
-        return dict(enumerate(value))
-    if _variables.is_users(type(value)):
-        return {**_variables.members(value), "class": type(value)}
-    is_record = isinstance(value, tuple | dict) or dataclasses.is_dataclass(value)
-    return _variables.members(value) if is_record else {}
-
-
-def _is_trusted(value: Any) -> bool:
-    """Whether a function, a class or an object is the user's, or of a library that only computes."""
-    if isinstance(value, functools.partial):
-        return _is_trusted(value.func)
-    owner = value if isinstance(value, type) or inspect.isfunction(value) else type(value)
-    package = owner.__module__.partition(".")[0] if isinstance(owner, type) else _variables.package_of(owner)
-    return package in (*_variables.LIBRARIES, "jaxlib") or _variables.is_users(owner)
-
-
 def _owner(references: References, node: list) -> types.FunctionType:
     """The function in whose code another is defined."""
     if node[0] == "known":
@@ -215,11 +236,11 @@ def _owner(references: References, node: list) -> types.FunctionType:
     return function
 
 
-def _method(holder: Any, name: str) -> types.MethodType:
-    function = inspect.getattr_static(type(holder), name, None)
-    if not (inspect.isfunction(function) and _is_trusted(holder) and _is_trusted(function)):
-        raise LookupError(name)
-    return types.MethodType(function, holder)
+def _package_of(value: Any) -> str:
+    """Of a function, a class or a module."""
+    if inspect.isfunction(value):
+        return _variables.package_of(value)
+    return (value.__name__ if isinstance(value, types.ModuleType) else str(value.__module__)).partition(".")[0]
 
 
 def _of_local(factory: str, args: tuple, kwargs: dict, name: str | None) -> Any:

@@ -26,6 +26,13 @@ class Remote:
         """`functions` are those that `in_python` was given."""
         self.method = method
         self._references = References(functions | {"work": method.work, "model": method.model, "as_sent": as_sent})
+        self._round = functions["round"]
+        self._first: _python_state.Values | None = None  # the variables outside the round, before it first ran
+
+    def begin_round(self) -> None:
+        """Notes the values of the variables of which nodes have their own copy."""
+        if self._first is None:
+            self._first = _python_state.values(self._round)
 
     def described(self, call: str, task: Task, sent: Sent, is_own: Sequence[bool], params: Tree) -> str:
         """An exchange as JSON.
@@ -50,8 +57,19 @@ class Remote:
                 f"{self.method.where}: in {call}, {error}, and nodes cannot make that from their own code. Send "
                 "arrays as the context, and make other objects outside the round."
             ) from None
-        has_memory = task.at_client.memory is not None
-        return json.dumps([description, has_memory, list(is_own), _variables_of(task)])
+        has_memory, variables = task.at_client.memory is not None, _read_by(task)
+        self._check_unchanged(call, variables)
+        return json.dumps([description, has_memory, list(is_own), _plain(variables)])
+
+    def _check_unchanged(self, call: str, variables: _python_state.Values) -> None:
+        """Refuses a variable outside the round that the round has changed, since nodes would read its first value."""
+        first = self._first or ()
+        other = {name for name, _ in set(variables) - set(first)} & {name for name, _ in first if name}
+        if other and (changed := other & {*_python_state.changed(first, _python_state.values(self._round))}):
+            raise ValueError(
+                f"{self.method.where}: in {call}, clients read `{min(changed)}`, which has changed at the server only. "
+                "Keep it in the state, and send it as the context."
+            )
 
     def traced(self, text: str, params: Tree, memory: Tree, examples: Tree, client_map: ClientMap) -> Program:
         """Makes the exchange that a server has described, and shows its work to a client map.
@@ -72,7 +90,7 @@ class Remote:
         except LookupError as error:
             raise ValueError(f"the server's round has other code, with {error}; run the same on both sides") from None
         task, sent = self._task(values, has_memory=has_memory), tree.zeros(Sent(values["params"], values["context"]))
-        for name, own in _variables_of(task).items():
+        for name, own in _plain(_read_by(task)).items():
             if of_server.get(name, own) != own:
                 both = f"{', '.join(of_server[name])} there and {', '.join(own)} here"
                 raise ValueError(f"the server's round has another `{name}` ({both}); build the same on both sides")
@@ -97,8 +115,12 @@ class Remote:
         return Task(at_client, values["optimizer"], question, values["compressed"])
 
 
-def _variables_of(task: Task) -> dict[str, list[str]]:
-    """The numbers and words that the functions of clients read, by name. A node may have its own model and loss."""
-    functions = *(getattr(task.at_client, name) for name in _OF_CLIENT), task.question
-    plain = [(name, x) for name, x in _python_state.values(*functions) if isinstance(x, str)]
+def _read_by(task: Task) -> _python_state.Values:
+    """The variables that the round's functions for clients read."""
+    return _python_state.values(*(getattr(task.at_client, name) for name in _OF_CLIENT), task.question)
+
+
+def _plain(variables: _python_state.Values) -> dict[str, list[str]]:
+    """The numbers and words among some variables, by name."""
+    plain = [(name, x) for name, x in variables if isinstance(x, str)]
     return {name: sorted({x for other, x in plain if other == name}) for name, _ in plain}

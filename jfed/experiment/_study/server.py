@@ -187,6 +187,9 @@ class Sites:
         """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
         answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, algorithm, state, places)
         self._warn_of_absent(answers, "an evaluation lacks its scores", "Compare rounds by the columns of single sites")
+        for client, own in answers.items():
+            if own and (undefined := [name for name in metrics if np.isnan(own.get(name, 0.0))]):
+                self._warn_of_undefined(client, undefined, is_empty=not part.size[client])
         of_sites = [answers.get(client, {}) for client in range(len(self.names))]
         scores: Any = {name: np.array([own.get(name, np.nan) for own in of_sites], float) for name in metrics}
         return scores
@@ -224,6 +227,15 @@ class Sites:
             if client not in answers:
                 what = f"compare(listen=...): site {name!r} did not answer, so {result}"
                 messages.warn(messages.DoubtfulTraining, what, fix)
+
+    def _warn_of_undefined(self, client: int, metrics: list[str], *, is_empty: bool) -> None:
+        """Says why a site has no score, unless its model has diverged, which the table says."""
+        if is_empty or "loss" not in metrics:
+            why = "no test rows" if is_empty else "too few classes among its test rows"
+            what = (
+                f"compare(listen=...): site {self.names[client]!r} has no {metrics[0]}, since it has {why} to test on"
+            )
+            messages.warn(messages.DoubtfulData, what, "The mean over sites leaves it out")
 
     def _waited_for(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
         """Asks until all sites have answered, one has refused before the study has begun, or the time is up."""

@@ -290,7 +290,8 @@ def _cohort(cell: Cell, values: Mapping[str, Any], protections: Mapping[str, str
         "mechanism", ""
     )
     words = f"{values['cohort']}{' on average' * is_poisson}" if is_sampled else "all"
-    return words + " sampled" * bool(protections.keys() & {"deadline", "first", "train_when", "send_when", "selection"})
+    may_miss = protections.keys() & {"deadline", "first", "train_when", "send_when", "selection"}
+    return words + " sampled" * (bool(may_miss) or cell.workload.sites is not None)
 
 
 def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
