@@ -169,7 +169,7 @@ def read_table(
             if rules is None:
                 _check_dates(cells, name, column)
             elif name not in rules.gaps and name not in absent:
-                _report_gaps(cells, name, column)
+                _report_missing(cells, name, column)
         return column
 
     found = _all_columns(read_column, held)
@@ -335,7 +335,7 @@ def _places(where: Any, name: str, texts: list[str], kinds: list[str]) -> np.nda
 
 
 def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> Iterator[np.ndarray]:
-    """The columns that a column becomes, as `feature_names` lists them; `flag`: also one that is 1 in gaps."""
+    """The columns that a column becomes, as `feature_names` lists them; `flag`: also one for missing values."""
     value, gap, learned = column
     if not isinstance(learned, list):
         yield _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
@@ -345,7 +345,7 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
         yield gap
 
 
-def _report_gaps(cells: _cells.Cells, name: str, column: _Column) -> None:
+def _report_missing(cells: _cells.Cells, name: str, column: _Column) -> None:
     """Says what fills the missing values in a column of numbers that had none in the first table."""
     if isinstance(column.learned, list) or not column.gap.any():
         return

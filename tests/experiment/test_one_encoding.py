@@ -98,7 +98,7 @@ def test_a_column_that_a_kept_model_reads_must_be_there(start):
         _predicting.predictions(start, ROWS.drop(columns="ward"))
 
 
-def test_a_new_category_a_new_gap_and_a_further_column_are_named(start, caplog):
+def test_a_new_category_a_new_missing_value_and_a_further_column_are_named(start, caplog):
     later = ROWS.replace({"ward": {"c": "d"}, "dose": {4: np.nan}}).assign(age=1.0)
     with caplog.at_level(logging.INFO, "jfed"):
         cell_of(later, start_from=start, **LABEL)

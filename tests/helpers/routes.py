@@ -53,7 +53,7 @@ def shuffled(frame, rng):
 
 
 def written(frame, path, rng):
-    """Writes a frame with any order of columns, separator and mark for gaps."""
+    """Writes a frame with any order of columns, separator and mark for missing values."""
     path.parent.mkdir(exist_ok=True)
     shuffled(frame, rng).to_csv(path, index=False, sep=rng.choice([*",;\t"]), na_rep=rng.choice(["", "NA", "?"]))
     return path
@@ -63,15 +63,15 @@ def features(train, rows):
     """The features of some rows by their names, with plain pandas."""
     found = {}
     for name in train.columns.drop(["outcome", "site"]):
-        is_gap = rows[name].isna()
+        is_missing = rows[name].isna()
         if train[name].dtype.kind == "f":
             found[name] = rows[name].fillna(train[name].mean())
         else:
             known = train[name].dropna().unique()
             found |= {f"{name}={word}": rows[name] == word for word in known}
-            is_gap = ~rows[name].isin(known)
+            is_missing = ~rows[name].isin(known)
         if train[name].isna().any():
-            found[f"{name} missing"] = is_gap
+            found[f"{name} missing"] = is_missing
     return pd.DataFrame(found).astype(float)
 
 

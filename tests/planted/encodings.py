@@ -8,12 +8,12 @@ FAULTS = [
     Fault(
         "encoding: the mean of the sites weighs all alike",
         "jfed/data/_tables/_sites.py",
-        '{"count": rows - gaps, "sum": learned * (rows - gaps)}',
+        '{"count": rows - missing, "sum": learned * (rows - missing)}',
         '{"count": 1, "sum": learned}',
         "tests/data/test_sites.py -k rules_of_summaries",
     ),
     Fault(
-        "encoding: only gaps at all sites get an indicator",
+        "encoding: only values that are missing at all sites get an indicator",
         "jfed/data/_tables/_sites.py",
         'if any(own[name]["gaps"]',
         'if all(own[name]["gaps"]',
@@ -27,7 +27,7 @@ FAULTS = [
         "tests/experiment/test_party_files.py -k joined_table",
     ),
     Fault(
-        "encoding: a gap is decoded as the first category",
+        "encoding: a missing value is decoded as the first category",
         "jfed/data/_tables/_decoding.py",
         "np.full(len(x), 0.5)",
         "np.full(len(x), 0.0)",

@@ -103,8 +103,8 @@ def rules_of(summaries: Mapping[str, Summary]) -> Rules:
         if isinstance(words, list) and name not in first["words"] and _names.are_no_categories(words, rows):
             found = _names.no_plain_numbers(_WHERE, name, words)
             raise ValueError(f"{found}; save them as such, or name the column in words= or leave_out=.")
-    gaps = [name for name in names if any(own[name]["gaps"] for own in by_site.values())]
-    return Rules(first["label"], None, {"x": names}, learned, gaps, _words_of_labels(summaries), first["missing"])
+    incomplete = [name for name in names if any(own[name]["gaps"] for own in by_site.values())]
+    return Rules(first["label"], None, {"x": names}, learned, incomplete, _words_of_labels(summaries), first["missing"])
 
 
 def classes_of(summaries: Mapping[str, Summary]) -> list[str]:
@@ -125,16 +125,16 @@ def joined(tables: Mapping[str, Table]) -> Table:
     if examples["y"].dtype.kind == "f":  # whole numbers at one site, beside fractions at another
         examples["y"] = examples["y"].astype(np.float32)
     owner = np.repeat(np.arange(len(tables)), [len(own.examples["y"]) for own in tables.values()])
-    with_gaps = dict.fromkeys(name for own in tables.values() for name in own.missing)
-    missing = {name: sum(own.missing.get(name, 0) for own in tables.values()) for name in with_gaps}
+    incomplete = dict.fromkeys(name for own in tables.values() for name in own.missing)
+    missing = {name: sum(own.missing.get(name, 0) for own in tables.values()) for name in incomplete}
     return first._replace(examples=examples, owner=owner, clients=list(tables), missing=missing)
 
 
-def _column(name: str, learned: float | list[str], rows: int, gaps: int) -> dict[str, Any]:
-    column: dict[str, Any] = {"name": name, "gaps": gaps > 0}
+def _column(name: str, learned: float | list[str], rows: int, missing: int) -> dict[str, Any]:
+    column: dict[str, Any] = {"name": name, "gaps": missing > 0}
     if isinstance(learned, list):
         return column | {"words": learned}
-    return column | ({"count": rows - gaps, "sum": learned * (rows - gaps)} if gaps < rows else {})
+    return column | ({"count": rows - missing, "sum": learned * (rows - missing)} if missing < rows else {})
 
 
 def _learned(name: str, columns: Mapping[str, dict[str, Any]]) -> float | list[str]:
