@@ -103,16 +103,29 @@ def spread_of_folder(folder: Path) -> _sizes.Spread | None:
 
 
 def seeds_of_folder(folder: Path) -> int | None:
-    """The seeds in the program with which a run has begun, or 2 if it had a device of its own; None if not noted."""
+    """The seeds in the program with which a run has begun; None if it has not noted them."""
     return _content(folder).get("seeds")
 
 
-def record(folder: Path, choices: Choices, spread: _sizes.Spread | None = None, *, seeds: int | None = None) -> None:
+def has_own_device(folder: Path) -> bool:
+    """Whether a run has begun on a device of its own, beside other seeds on theirs."""
+    return _content(folder).get("own_device", False)
+
+
+def record(
+    folder: Path,
+    choices: Choices,
+    spread: _sizes.Spread | None = None,
+    *,
+    seeds: int | None = None,
+    own_device: bool = False,
+) -> None:
     """Writes what decides the program of a run to a folder, in place of any earlier record."""
     if choices or spread or (_machine.on_accelerator() and (seeds or (folder / FILE).exists())):
         content = {"format": _formats.CHOICES, "choices": list(map(_fields, choices))}
         content |= {} if spread is None else {"sizes": spread._asdict()}
         content |= {} if seeds is None else {"seeds": seeds}
+        content |= {"own_device": True} if own_device else {}
         _files.write(folder / FILE, json.dumps(content, indent=1) + "\n")
 
 
@@ -155,7 +168,8 @@ def _content(folder: Path) -> dict[str, Any]:
         has_choices = all(_is_valid(Choice(**fields)) for fields in content["choices"])
         has_sizes = "sizes" not in content or _is_spread(**content["sizes"])
         seeds = content.get("seeds", 1)
-        if has_choices and has_sizes and type(seeds) is int and 1 <= seeds <= MOST_SEEDS:
+        has_seeds = type(seeds) is int and 1 <= seeds <= MOST_SEEDS and type(content.get("own_device", False)) is bool
+        if has_choices and has_sizes and has_seeds:
             return content
     raise ValueError(f"{path} is damaged. Delete it; the last bits of results may then change.")
 

@@ -243,8 +243,9 @@ def record(
     choices = _choices.of_folder(run.folder) if start else _choices.current()
     spread = (_choices.spread_of_folder(run.folder) if start else None) or _sizes.of_run(population)
     if run.writer and not start:
-        side_by_side = ahead.size if isinstance(ahead, Together) else 2 if ahead else 1
-        _choices.record(run.folder, choices, spread, seeds=side_by_side)
+        in_program = ahead.size if isinstance(ahead, Together) else 1
+        own_device = bool(ahead) and not isinstance(ahead, Together)
+        _choices.record(run.folder, choices, spread, seeds=in_program, own_device=own_device)
     with _sizes.using(spread):
         moments = _choices.throughout(choices, runs(sampler, population, state, key, **options))
     moments = Ahead(moments) if ahead and not (isinstance(ahead, Together) or nodes.has_nodes) else moments

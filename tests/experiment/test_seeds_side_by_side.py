@@ -1,5 +1,6 @@
 """On several accelerators, each seed of a small run trains on its own, and all at once."""
 
+import json
 import signal
 import threading
 import types
@@ -90,6 +91,8 @@ def test_a_seed_keeps_or_lacks_a_device_of_its_own_when_the_seeds_change(
     first, then, count, tmp_path, monkeypatch, pretended_gpu
 ):
     compared(tmp_path, seeds=first, rounds=1)
+    noted = json.loads((tmp_path / "scaffold" / "seed_0" / "jfed_choices.json").read_text())
+    assert (noted["seeds"], noted.get("own_device", False)) == (1, first > 1)
     counts, own_devices = [], _seeds.own_devices
     monkeypatch.setattr(_seeds, "own_devices", lambda *given: counts.append(given[2]) or own_devices(*given))
     compared(tmp_path, seeds=then, rounds=2, resume=True)

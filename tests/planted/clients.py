@@ -132,7 +132,7 @@ FAULTS = [
     Fault(
         "on GPUs: a resumed seed joins the program of seeds that were added",
         "jfed/experiment/training/_seeds.py",
-        "(_choices.seeds_of_folder(own) or unnoted) if has_begun else all_seeds",
+        "_choices.seeds_of_folder(own) or unnoted",
         "all_seeds",
         "tests/experiment/test_seeds_in_one_program.py -k that_they_began_with",
     ),

@@ -100,7 +100,13 @@ def by_program(folder: Path, seeds: Sequence[int], all_seeds: int) -> dict[int, 
     for seed in seeds:
         own = seed_folder(folder, seed)
         has_begun = (own / "metrics.jsonl").exists() and last_round(own) > 0
-        groups.setdefault((_choices.seeds_of_folder(own) or unnoted) if has_begun else all_seeds, []).append(seed)
+        if not has_begun:
+            number = all_seeds
+        elif _choices.has_own_device(own):
+            number = max(all_seeds, 2)  # `own_devices` gives a single seed none
+        else:
+            number = _choices.seeds_of_folder(own) or unnoted
+        groups.setdefault(number, []).append(seed)
     return groups
 
 
