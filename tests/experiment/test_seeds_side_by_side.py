@@ -15,6 +15,7 @@ from jfed import checkpoint, clients, messages, report, run
 from jfed._distributed import _sigterm
 from jfed.experiment import recording
 from jfed.experiment.training import _checks, _seeds
+from jfed.report._cells import seed_folder
 
 Y = np.arange(80) % 2
 ROWS = {"x": (np.random.default_rng(0).normal(size=(80, 6)) + Y[:, None]).astype("f4"), "y": Y}
@@ -91,7 +92,7 @@ def test_a_seed_keeps_or_lacks_a_device_of_its_own_when_the_seeds_change(
     first, then, count, tmp_path, monkeypatch, pretended_gpu
 ):
     compared(tmp_path, seeds=first, rounds=1)
-    noted = json.loads((tmp_path / "scaffold" / "seed_0" / "jfed_choices.json").read_text())
+    noted = json.loads((seed_folder(tmp_path / "scaffold", 0) / "jfed_choices.json").read_text())
     assert (noted["seeds"], noted.get("own_device", False)) == (1, first > 1)
     counts, own_devices = [], _seeds.own_devices
     monkeypatch.setattr(_seeds, "own_devices", lambda *given: counts.append(given[2]) or own_devices(*given))
