@@ -2,6 +2,7 @@
 
 import json
 import re
+import warnings
 from pathlib import Path
 
 import jax
@@ -13,9 +14,10 @@ from flax import linen as nn
 from helpers import cluster_processes, tiny_models
 from helpers.own_models import assert_close
 
-from jfed import _machine, data, experiment, models, parallel, report, run
+from jfed import _machine, data, experiment, messages, models, parallel, report, run
 from jfed.data import _corpus
 from jfed.experiment import _strategies
+from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment._workloads.text import reading
 from jfed.experiment._workloads.text.windows import Windows
 
@@ -293,3 +295,28 @@ def test_two_processes_train_the_strategies_together_or_apart_and_resume(how):
         assert_close(*(experiment.load_model("run", one, seed=1)[1] for one in (name, "single")))
         assert json.loads(Path(f"run/{name}/seed_0/summary.json").read_text())["step_bytes"] > 0
         assert_close(*(models.pretrained(f"run/{one}/seed_1/model")[1] for one in (name, "single")))
+
+
+def test_a_foreign_tokenizer_is_refused_and_one_with_a_few_other_tokens_gets_a_warning(tmp_path):
+    def read(tokenizer, **options):
+        options |= {"train": "input.txt", "length": 6, "tokenizer": str(tokenizer)}
+        return reading.read(options, [str(tiny_models.FOLDER / "gpt2")]).text.tokenizer
+
+    def with_reversed(count):
+        """A copy of the model's tokenizer, whose last tokens have their numbers in reverse."""
+        folder = tiny_models.copied(tmp_path / str(count), "gpt2")
+        content = json.loads((folder / "tokenizer.json").read_text())
+        last = list(content["model"]["vocab"].items())[50 - count :]
+        content["model"]["vocab"] |= {token: last[~i][1] for i, (token, _) in enumerate(last)}
+        (folder / "tokenizer.json").write_text(json.dumps(content))
+        return folder
+
+    foreign, alike = with_reversed(40), with_reversed(0)
+    with pytest.raises(ValueError, match="gpt2 was trained with other numbers for .* Leave out the tokenizer"):
+        read(foreign)
+    with pytest.warns(messages.DoubtfulModel, match="other numbers"):  # so that its runs can resume
+        read(foreign, prior=Prior(begun=Encoding()))
+    with warnings.catch_warnings(action="error", category=messages.DoubtfulModel):
+        assert read(alike) == str(alike)
+    with pytest.warns(messages.DoubtfulModel, match="other numbers for 2 of 50"):
+        read(with_reversed(2))

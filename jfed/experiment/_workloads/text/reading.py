@@ -83,10 +83,11 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     length, tokens = options.get("length", _LENGTH), options.get("test_tokens", OPTIONS["test_tokens"].default)
     _validate.at_least_one("compare", "length", length, f"{_LENGTH} tokens are usual")
     _validate.at_least_one("compare", "test_tokens", tokens, "an evaluation reads at most so many")
-    name, tokenizer = _tokenizer(options.get("tokenizer"), models)
+    prior = options.get("prior", Prior())
+    name, tokenizer = _tokenizer(options.get("tokenizer"), models, resumes=prior.begun is not None)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
     given |= {"tokenizer": tokenizer, "separator": _separator(options.get("join_rows"))}
-    splits, kept = _splits.Splits(()), options.get("prior", Prior()).kept.characters
+    splits, kept = _splits.Splits(()), prior.kept.characters
     if source == EMBEDDED:
         given.setdefault("client", "role")
         corpus = _with_characters(kept, functools.partial(_corpus.read, data.speeches(), **given), None)
@@ -180,7 +181,7 @@ def _separator(join_rows: Any) -> str | None:
     return str(join_rows).replace("\\n", "\n")
 
 
-def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
+def _tokenizer(given: Any, models: Sequence[Any], *, resumes: bool) -> tuple[str, Any]:
     """The name of the tokenizer, and what the reader takes for it; by default that of the pretrained models."""
     of_models = sorted(set(filter(None, map(pretrained.tokenizer_of, models))))
     if given is None and len(of_models) > 1:
@@ -198,19 +199,26 @@ def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
         return str(given), str(given)
     tokenizer = data.tokenizer(str(given))
     for source in sorted({pretrained.source_of(model) for model in models if pretrained.is_name(model)} - {str(given)}):
-        _warn_of_other_tokens(str(given), tokenizer, source)
+        _check_tokens(str(given), tokenizer, source, resumes=resumes)
     return str(given), tokenizer
 
 
-def _warn_of_other_tokens(name: str, tokenizer: Any, source: str) -> None:
-    """Warns if a pretrained model comes with a tokenizer, and the given one has other numbers for its tokens."""
+def _check_tokens(name: str, tokenizer: Any, source: str, *, resumes: bool) -> None:
+    """Refuses a tokenizer that has other numbers for most tokens of a pretrained model's own, unless runs resume.
+
+    Those of a base and a chat model often differ in a few special tokens, which get a warning.
+    """
     try:
         own = data.tokenizer(source).inner.get_vocab()
     except ValueError:  # it has none, so that one must be given
         return
-    if not own.items() <= tokenizer.inner.get_vocab().items():
-        what = f"compare(tokenizer={name}): {source} was trained with other numbers for its tokens"
-        messages.warn(messages.DoubtfulModel, what, "Leave out the tokenizer, so that the model takes its own")
+    others = len(own.items() - tokenizer.inner.get_vocab().items())
+    what = f"compare(tokenizer={name}): {source} was trained with other numbers for {others:,} of {len(own):,} tokens"
+    fix = "Leave out the tokenizer, so that the model takes its own"
+    if 2 * others > len(own) and not resumes:
+        raise ValueError(f"{what}. {fix}.")
+    if others:
+        messages.warn(messages.DoubtfulModel, what, fix)
 
 
 def _with_a_window(source: Any, windows: Windows) -> Windows:
