@@ -60,3 +60,10 @@ def test_a_method_says_that_it_needs_it_and_then_learns(tmp_path, method):
 def test_a_share_that_cannot_be_held_out_is_refused_with_the_fix(tmp_path, options, words):
     with pytest.raises(ValueError, match=words):
         small_comparisons.compared(["fedavg"], tmp_path, **options)
+
+
+@pytest.mark.slow
+def test_feddf_with_one_architecture_is_tested_on_a_common_test_set(tmp_path):
+    methods = {"averaged": {"method": "fedavg"}, "feddf": {"method": "feddf", "distill_epochs": 0}}
+    result = small_comparisons.compared(methods, tmp_path, server_data=0.2)
+    np.testing.assert_allclose(result["feddf"]["loss"], result["averaged"]["loss"], rtol=1e-5)

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import clients, declare, tree
+from jfed import algorithms, clients, declare, tree
 from jfed._programs import _fixed
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _by_name
@@ -82,7 +82,7 @@ def of_metrics(
     Returns:
       The evaluation. A mean over clients' own examples is all their totals over all their counts.
     """
-    metrics, tested = values["metrics"], _tested(algorithm, declared, who)
+    metrics, tested = values["metrics"], _tested(algorithm, declared, values, who)
     adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
 
     adapted = None if adapting is None else scoring.adapted(adapting)
@@ -179,7 +179,7 @@ def of_metrics(
 _ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device
 
 
-def _tested(algorithm: Algorithm, declared: declare.Method, who: Clients) -> Tested:
+def _tested(algorithm: Algorithm, declared: declare.Method, values: Mapping[str, Any], who: Clients) -> Tested:
     own_tests = who.have_own_tests
     if declared.tested == "adapted":
         return "adapted" if own_tests else "global"
@@ -191,6 +191,8 @@ def _tested(algorithm: Algorithm, declared: declare.Method, who: Clients) -> Tes
         return "peers"
     if who.share_tests:
         return "everyone"
+    if _by_name.rests_on(declared, algorithms.feddf) and len(values.get("kinds", ())) == 1:
+        return "global"  # all clients have the server's one model
     raise ValueError(
         "compare(test): a method has personal models, or one for each cluster or architecture, which need each "
         "client's own test examples; give test=0.2, to hold out that share of them."
