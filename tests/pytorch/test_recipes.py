@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pytest
 import torch
+from helpers.cases import cases
 from torch.nn import functional
 
 from jfed import data, experiment, models, parallel, run
@@ -49,13 +50,15 @@ def shards(tmp_path, monkeypatch):
         Path(f"web/web_{name}.bin").write_bytes(header.tobytes() + part.tobytes())
 
 
-def test_a_class_with_a_config_that_predicts_the_last_token_trains_without_a_wrapper():
+@pytest.mark.parametrize("vocabulary", cases(23, further=[32]))
+def test_a_class_with_a_config_that_predicts_the_last_token_trains_without_a_wrapper(vocabulary):
     Path("net.py").write_text(WITH_A_CONFIG)
     options = {"length": 8, "batch_size": 8, "devices": 2, "rounds": 4, "seeds": 1, "learning_rate": 0.03}
-    result = run.compare(["ring"], "net.py:Net:n_embd=16,bias=false", "web", out="run", **options)
+    padded = f",vocab_size={vocabulary}" * (vocabulary > 23)
+    result = run.compare(["ring"], f"net.py:Net:n_embd=16,bias=false{padded}", "web", out="run", **options)
     model, params = experiment.load_model("run", "ring")
     shapes = {name: tuple(x.shape) for name, x in models.to_state_dict(model, params).items()}
-    assert shapes == {"words.weight": (23, 16), "places.weight": (8, 16), "head.weight": (23, 16)}
+    assert shapes == {"words.weight": (vocabulary, 16), "places.weight": (8, 16), "head.weight": (vocabulary, 16)}
     assert result.final("ring")[0] < 0.6 * np.log(23)
 
 

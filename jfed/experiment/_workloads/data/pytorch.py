@@ -70,7 +70,7 @@ def _of_tokens(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> m
     model = _converted(module, shape, dtype, outputs, has_channels_last=False)
     x = jax.ShapeDtypeStruct((2, *shape), dtype)
     logits = jax.eval_shape(lambda key, x: model.apply(model.init(key), x), jax.random.key(0), x)
-    if shape[0] == 1 or getattr(logits, "shape", None) != (2, 1, outputs):
+    if shape[0] == 1 or getattr(logits, "shape", ())[:-1] != (2, 1):
         return model
     given = (
         _with_targets(copy.deepcopy(module)) if _torch.is_a(module, "nn.Module") else lambda: _with_targets(module())
