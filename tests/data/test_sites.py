@@ -127,8 +127,15 @@ def test_names_of_files_tell_sites_splits_and_shards_apart(tmp_path, names, clie
 
 @pytest.mark.slow
 def test_a_study_of_four_files_equals_the_pooled_one_and_repeats_from_its_folder(heart, tmp_path):
+    rows, joined = pd.read_csv(HEART, dtype=str), tmp_path / "pooled.csv"
+    # The hospitals have the same categories, so one gets a word of its own, and another lacks one.
+    for site, old, new in ("Hungary", "lv hypertrophy", "LVH"), ("Switzerland", "downsloping", "flat"):
+        rows[rows.dataset == site] = rows[rows.dataset == site].replace(old, new)
+        assert old in heart[site].read_text()
+        heart[site].write_text(heart[site].read_text().replace(old, new))
+    rows.to_csv(joined, index=False)
     shared = {"rounds": 3, "seeds": 1, "tests": "clients"} | OPTIONS
-    pooled = run.compare(["fedavg"], "mlp:8", HEART, HEART, client="dataset", out=tmp_path / "pooled", **shared)
+    pooled = run.compare(["fedavg"], "mlp:8", joined, joined, client="dataset", out=tmp_path / "pooled", **shared)
     run.compare(["fedavg"], "mlp:8", heart, heart, out=tmp_path / "first", **shared)
     command.compare(["--config", str(tmp_path / "first" / "config.yaml"), "--out", str(tmp_path / "again")])
     for folder in "first", "again":
