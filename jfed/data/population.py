@@ -18,7 +18,7 @@ import numpy as np
 from jfed import _validate, messages
 from jfed._training import _labels
 from jfed.core import Population, Tree
-from jfed.data import _checks
+from jfed.data import _checks, _named_columns
 from jfed.data.partition import natural
 
 
@@ -39,7 +39,7 @@ def population(
     >>> print(population({"x": np.ones((5, 2))}, [2, 3]).start)
     [0 2]
     """
-    return _build("population", examples, size, allow_empty, num_classes, label)
+    return _named_columns.remembered(_build("population", examples, size, allow_empty, num_classes, label), examples)
 
 
 @messages.passes_doubts_on
@@ -56,9 +56,11 @@ def from_clients(
     if not len(clients):
         raise ValueError("from_clients(clients=[]): there must be a client; pass one tree of arrays for each.")
     row = _checks.row_of("from_clients(clients[0])", clients[0])
+    clients = [_named_columns.in_order_of(f"from_clients(clients[{i}])", clients[0], x) for i, x in enumerate(clients)]
     parts = [_checks.rows_like(f"from_clients(clients[{i}])", tree, row) for i, tree in enumerate(clients)]
     joined = jax.tree.structure(row).unflatten(map(_joined, zip(*parts, strict=True)))
-    return _build("from_clients", joined, [len(leaves[0]) for leaves in parts], allow_empty, num_classes, label)
+    built = _build("from_clients", joined, [len(leaves[0]) for leaves in parts], allow_empty, num_classes, label)
+    return _named_columns.remembered(built, clients[0])
 
 
 @messages.passes_doubts_on
@@ -113,7 +115,8 @@ def by_owner(
     size = np.bincount(owner[owner >= 0], minlength=num_clients)
     order = np.argsort(owner, kind="stable")[rows - int(size.sum()) :]  # the -1s sort first
     tree = jax.tree.structure(examples).unflatten(leaf[order] for _, leaf in leaves)
-    return _build("by_owner", tree, size, allow_empty, num_classes, label, number=order)
+    built = _build("by_owner", tree, size, allow_empty, num_classes, label, number=order)
+    return _named_columns.remembered(built, examples)
 
 
 @messages.passes_doubts_on

@@ -16,7 +16,7 @@ from jfed._training import _columns
 from jfed._training._labels import NO_LABEL
 from jfed._validate import listed, shown
 from jfed.data import _classes
-from jfed.data._tables import _cells, _frames, _limits, _names
+from jfed.data._tables import _cells, _frames, _limits, _names, _spellings
 
 MISSING = ("", *_names.MARKS, *_names.DASHES)
 """Words that mean a missing value, in upper or lower case; a dash is a word in a column that has "+" too, and as
@@ -77,7 +77,7 @@ def read_table(
     | a column of numbers | one column, unchanged; a gap is the mean |
     | a column of words | one column of 0 and 1 for each word; a gap is all 0 |
     | a column with gaps | besides, a column that is 1 where the value is missing |
-    | words as labels | 0, 1, ... by the alphabet, or as a `Categorical` orders them; -100 stays, and means no label |
+    | words as labels | 0, 1, ... by the alphabet, or as a `Categorical` or `ClassLabel` has them; -100 means no label |
 
     The encoding, the separator, the decimal comma and titles above the header are detected. If most cells of a column
     are numbers, any other word in it is an error, unless `words` names the column. Rows are left out only if all their
@@ -156,7 +156,9 @@ def read_table(
     if absent:
         lacks = f"{cells.where}: it lacks the columns {shown(list(absent))}, which count as missing"
         messages.warn(messages.DoubtfulData, lacks, "Write their names as in the first table, or add empty columns")
-    cells = cells._replace(frame=cells.frame.assign(**absent, **_named_classes(cells, known)))
+    if rules is None and (declared := _spellings.declared_classes(cells, label)):
+        known[label] = declared
+    cells = cells._replace(frame=cells.frame.assign(**absent, **_spellings.named_classes(cells, label, known)))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
@@ -217,15 +219,6 @@ def feature_names(rules: Rules, column: str) -> list[str]:
     return names + [f"{column} missing"] * (column in rules.gaps)
 
 
-def _named_classes(cells: _cells.Cells, known: Mapping[str, Any]) -> dict[str, Any]:
-    """The names in the columns of a `ClassLabel`, whose cells are numbers, where the first table has names."""
-    return {
-        column: cells.frame[column].astype(object).map(dict(enumerate(names)))
-        for column, names in cells.class_names.items()
-        if column in cells.frame and isinstance(known.get(column), list) and {*names} & {*known[column]}
-    }
-
-
 class _Column(NamedTuple):
     """E cells, which are all numbers or all words."""
 
@@ -269,7 +262,9 @@ def _column(
         texts = [str(cell) if isinstance(cell, bool) else _names.word(cell) for cell in found]
         has_plus = "+" in texts or (isinstance(known, list) and "+" in known)
         absent = {"", *(str(mark).casefold() for mark in missing)} - ({*_names.DASHES} if has_plus else set())
+        absent -= {word.casefold() for word in known} if is_label and isinstance(known, list) else set()
         texts = ["" if text.casefold() in absent else text for text in texts]
+        texts = _spellings.as_known(texts, known) if isinstance(known, list) else texts
         numbers = [None if plain else _cells.number(cell, cells.decimal) for cell in found]
         if is_label and isinstance(known, float):  # the first table has numbers, and this one may have True and False
             spelled = [_cells.number(_classes.spelling(text), ".") for text in texts]

@@ -22,7 +22,7 @@ from jfed.data._tables import _cells, _frames, _names, _parties, _site_files
 from jfed.data.table import Rules
 from jfed.experiment import _spelling, kept
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.data import encoding, tables
+from jfed.experiment._workloads.data import encoding, frames, tables
 from jfed.experiment.folder import _folder
 from jfed.report._cells import seed_folder
 from jfed.report._tables import as_text
@@ -108,6 +108,7 @@ def _cells_of(rows: Any, rules: Rules, id: str | None, form: dict[str, Any]) -> 
         raise ValueError(f"predict(id={id!r}): this is the column to predict. Name another.")
     ids = [] if id is None else [id]
     words = [name for name, learned in rules.columns.items() if isinstance(learned, list)]
+    rows = rows if id is None else frames.in_pandas(rows, rules.label)
     if tables.are_several(rows):
         files = _site_files.splits_of(rows)
         if id is None or files.keys() != {"train"} or not isinstance(files["train"], dict):

@@ -23,7 +23,7 @@ from jfed.experiment._protections.private import Private
 from jfed.experiment._protections.system import System
 from jfed.experiment._workloads import server_data, untrained
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.clients import Clients
+from jfed.experiment._workloads.clients import Clients, examples_of
 from jfed.experiment._workloads.evaluation import Evaluation, as_seen, global_model
 from jfed.experiment._workloads.host_metrics import Scored
 from jfed.experiment._workloads.workload import Made, Workload
@@ -203,6 +203,10 @@ class Cell:
             with _fixed.none():
                 return {} if function is None else _by_name.call(function, values | of_run)
 
+        def summarise(state: Tree, test: Tree, population: Population) -> dict:
+            test = examples_of(test) if self.workload.has_test_sites else test
+            return with_state(self.summarise, state, test, population)
+
         if self.evaluate is None:
             evaluation = self.workload.evaluation(algorithm, declared, values)
         else:
@@ -211,7 +215,7 @@ class Cell:
             algorithm=algorithm,
             sampler=sampler,
             evaluation=changes.evaluation(evaluation, values),
-            summarise=functools.partial(with_state, self.summarise),
+            summarise=summarise,
             global_model=functools.partial(global_model, algorithm, declared, values),
         )
         return self.workload.around(parts, values, self._order)

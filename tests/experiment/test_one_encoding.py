@@ -6,6 +6,7 @@ import warnings
 import jax
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import pytest
 from helpers import routes, small_comparisons
 from helpers.cases import cases
@@ -46,7 +47,14 @@ def by_every_route(table, folder):
     check(*files, **LABEL)
     check(shuffled(train, rng), shuffled(test, rng), **LABEL)
     assert check(train.astype({"outcome": pd.CategoricalDtype(declared)}), files[1], **LABEL).classes == declared
+    assert (
+        check(routes.with_class_label(train, declared, folder / "train.parquet"), files[1], **LABEL).classes == declared
+    )
     check(apart(train), apart(test))
+    check(pa.Table.from_pandas(train), shuffled(test, rng).to_records(index=False), **LABEL)
+    check(dict(shuffled(train, rng).items()), test.assign(day=pd.to_datetime(test.day)), **LABEL)
+    by_site = ({site: shuffled(own.drop(columns="site"), rng) for site, own in x.groupby("site")} for x in table[:2])
+    check(*by_site, **LABEL)
     check(files[0], {"x": shuffled(routes.features(table.train, table.test), rng), "y": test.outcome}, **LABEL)
     check(first, data.read_table({name: test[name].to_numpy() for name in shuffled(test, rng)}, like=first))
     check(files[0], 0.2, lambda cell: cell.clients.validation, validation=shuffled(test, rng), **LABEL)
@@ -238,3 +246,44 @@ def test_columns_that_pandas_has_numbered_count_by_their_places():
     x, y = np.arange(12.0).reshape(4, 3), np.array([0, 1, 0, 1])
     rules = data.read_table(pd.DataFrame(np.c_[y, x]).rename(columns=str), label="0").rules
     assert np.array_equal(alignment.inputs("test", {"x": pd.DataFrame(x), "y": y}, rules)["x"], x)
+
+
+@pytest.mark.slow
+def test_functions_that_join_a_comparison_later_get_its_test_table_as_plain_examples(tmp_path):
+    rows = ROWS.assign(site=["north", "south"] * 10)
+    options = LABEL | {"client": "site", "rounds": 1, "seeds": 1, "out": tmp_path, "resume": True}
+
+    def counted(examples):
+        return {"accuracy": len(examples["y"])}
+
+    def summarise(examples):
+        return {"rows": len(examples["y"])}
+
+    first = run.compare(["fedavg"], "logistic_regression", rows, rows[:6], **options).final("fedavg")
+    methods = {"fedavg": "fedavg", "own": {"method": "fedavg", "evaluate": counted}}
+    methods["summed"] = {"method": "fedavg", "summarise": summarise}
+    result = run.compare(methods, "logistic_regression", rows, rows[:6], **options)
+    assert (result.final("fedavg"), result.final("own"), result.final("summed", metric="rows")) == (first, 6, 6)
+
+
+def test_a_test_table_that_lacks_a_column_is_named_and_one_that_lacks_all_is_refused():
+    with pytest.warns(messages.DoubtfulData, match=r"it lacks the columns \['dose'\]"):
+        test = cell_of(ROWS, ROWS.drop(columns="dose"), **LABEL).clients.test
+    np.testing.assert_array_equal(test["x"][:, 0], ROWS.dose.mean())
+    renamed = ROWS.rename(columns={"dose": "mg", "ward": "unit"})
+    for options in {"test": renamed}, {"validation": renamed}:
+        with pytest.warns(messages.DoubtfulData), pytest.raises(ValueError, match=r"columns \['dose', 'ward'\]"):
+            cell_of(ROWS, **options | LABEL)
+
+
+def test_a_validation_file_is_written_as_the_training_file_is(tmp_path):
+    ROWS.to_csv(tmp_path / "rows.csv", index=False, header=False)
+    files = dict.fromkeys(("train", "test", "validation"), tmp_path / "rows.csv")
+    clients = cell_of(**files, column_names=list(ROWS), **LABEL).clients
+    np.testing.assert_array_equal(clients.validation["x"], clients.test["x"])
+
+
+def test_a_column_that_the_public_table_lacks_is_named(caplog):
+    with caplog.at_level(logging.INFO, "jfed"):
+        cell = cell_of(ROWS, ROWS, public_data=ROWS.drop(columns="ward"), **LABEL)
+    assert cell.workload.encoding.features == ["dose"] and "it lacks the columns ['ward']" in caplog.text

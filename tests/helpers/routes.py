@@ -1,6 +1,7 @@
 """Seeded tables, and what a fixed model must predict for their test rows, by whichever route these enter."""
 
 import contextlib
+import json
 import re
 import warnings
 import zlib
@@ -8,6 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+from pyarrow import parquet
 
 from helpers import small_comparisons
 from jfed import messages
@@ -56,6 +59,14 @@ def written(frame, path, rng):
     """Writes a frame with any order of columns, separator and mark for missing values."""
     path.parent.mkdir(exist_ok=True)
     shuffled(frame, rng).to_csv(path, index=False, sep=rng.choice([*",;\t"]), na_rep=rng.choice(["", "NA", "?"]))
+    return path
+
+
+def with_class_label(frame, classes, path):
+    """Writes a Parquet file as Hugging Face's datasets do, with "outcome" as a `ClassLabel`."""
+    table = pa.Table.from_pandas(frame.assign(outcome=frame.outcome.map(classes.index)), preserve_index=False)
+    about = {"info": {"features": {"outcome": {"_type": "ClassLabel", "names": classes}}}}
+    parquet.write_table(table.replace_schema_metadata({"huggingface": json.dumps(about)}), path)
     return path
 
 

@@ -3,8 +3,30 @@
 from planted import Fault
 
 _DATA = "jfed/experiment/_workloads/data"
+_LIBRARIES = "tests/experiment/test_tables_of_libraries.py"
 
 FAULTS = [
+    Fault(
+        "encoding: the frames of clients are joined by position",
+        "jfed/data/_named_columns.py",
+        "[names.index(name) for name in wanted]",
+        "list(range(len(wanted)))",
+        f"{_LIBRARIES} -k frames_of_clients",
+    ),
+    Fault(
+        "encoding: a second Parquet file has the first one's numbers of classes",
+        "jfed/data/_tables/_spellings.py",
+        "names_of.setdefault(label, classes)",
+        "names_of[label] = classes",
+        f"{_LIBRARIES} -k classes_of_its_schema",
+    ),
+    Fault(
+        "encoding: resumed runs get the classes that a Parquet file declares",
+        f"{_DATA}/alignment.py",
+        "[name_of[number] for number in begun.classes]",
+        "list(name_of.values())",
+        f"{_LIBRARIES} -k only_the_numbers",
+    ),
     Fault(
         "encoding: the mean of the sites weighs all alike",
         "jfed/data/_tables/_sites.py",

@@ -11,7 +11,7 @@ import numpy as np
 from jfed import _machine, _validate, messages
 from jfed._storage import _files
 from jfed.data._images import _parquet
-from jfed.data._tables import _cells, _delimited, _encodings, _limits, _records, _shards, _workbooks
+from jfed.data._tables import _cells, _delimited, _encodings, _libraries, _limits, _records, _shards, _workbooks
 from jfed.data._tables._cells import Asked, Cells, Format
 
 
@@ -93,7 +93,7 @@ def _of_file(path: Path, asked: Asked, form: Format) -> Cells:
 
 
 def _of_object(source: Any, asked: Asked, form: Format) -> Cells:
-    where = asked.caller
+    where, source = asked.caller, _libraries.as_frame(source)
     if isinstance(source, _machine.optional("pandas", "tables").DataFrame):
         return _of_frame(f"{where}(a frame)", source, asked, form)
     if hasattr(source, "column_names"):  # of Hugging Face's datasets

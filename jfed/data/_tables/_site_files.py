@@ -23,6 +23,10 @@ Files = dict[str, Path] | list[Path]
 """The file of each site, in the order of their names; or the shards of one table."""
 
 
+class Frames(dict):
+    """The `pandas.DataFrame` of each site, party or split; a plain dict of frames is a tree of examples."""
+
+
 def are_named(source: Any) -> bool:
     """Whether a value is a dict of files by name."""
     is_dict = isinstance(source, Mapping) and bool(source)
@@ -49,6 +53,11 @@ def tables_in(folder: Path) -> list[Path]:
 
 def splits_of(source: Any) -> dict[str, Files]:
     """The files of a dict or a folder under "train", and under "validation" and "test" if it has such."""
+    if isinstance(source, Frames):
+        by_word = {_splits.split_of(Path(name)): frame for name, frame in source.items() if not _without_split(name)}
+        if len(by_word) == len(source) and "train" in by_word:
+            return {str(split): frame for split, frame in by_word.items()}
+        return {"train": Frames(sorted(source.items()))}
     if are_named(source):
         files = {str(name): _files.located(source[name]) for name in sorted(source, key=str)}
         if absent := [site for site, file in files.items() if not file.exists()]:

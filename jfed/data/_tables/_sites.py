@@ -23,7 +23,7 @@ import numpy as np
 
 from jfed import _validate
 from jfed.data import _classes, table
-from jfed.data._tables import _cells, _frames, _names
+from jfed.data._tables import _cells, _frames, _names, _spellings
 from jfed.data.table import Rules, Table
 
 Summary = dict[str, Any]
@@ -167,8 +167,8 @@ def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
     spelled: dict[str, tuple[str, str]] = {}
     for site, own in words.items():
         for word in own:
-            other, other_site = spelled.setdefault(_cells.folded(word), (word, site))
-            if other != word:
+            other, other_site = spelled.setdefault(_cells.folded(_spellings.normal(word)), (word, site))
+            if _spellings.normal(other) != _spellings.normal(word):
                 raise ValueError(
                     f"site {site!r} has {word!r} in the column {name!r}, and site {other_site!r} has {other!r}. Write "
                     "them alike if they mean the same."

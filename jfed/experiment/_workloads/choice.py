@@ -4,7 +4,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jfed import _marks, _validate, graphs, messages
@@ -23,6 +23,7 @@ from jfed.experiment._workloads import (
     words,
 )
 from jfed.experiment._workloads.blueprints import Blueprint
+from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import (
     alignment,
     contents,
@@ -33,6 +34,7 @@ from jfed.experiment._workloads.data import (
     partitions,
     pretrained,
     reading,
+    tables,
 )
 from jfed.experiment._workloads.data.encoding import Prior
 from jfed.experiment._workloads.data.record import Data
@@ -139,12 +141,16 @@ class Workloads:
             own["partition"] = values["partition"]
         names_test = "test" in values and reading.needs_reading(values["test"])
         prior = self._prior_of(label)
-        if own or names_test or reading.needs_reading(values.get("train")):
+        is_unread = bool(own) or names_test or reading.needs_reading(values.get("train"))
+        only_declares = not is_unread and bool(labels.declared(values.get("train")))
+        if is_unread or only_declares:
             own |= {name: values[name] for name in ("train", "test") if name in values}
         elif prior.kept == self.prior.kept:
             return self, values
         call = dict(self._call)
-        if "train" in own and call["train"] is not None:
+        if only_declares:
+            call["test"] = self.data.test
+        elif "train" in own and call["train"] is not None:
             keeps_test = isinstance(call.get("test"), float) or frames.are_sparse(train)  # as it does with arrays
             call["data_name"] = None
             call["test"] = call.get("test") if keeps_test else None
@@ -194,6 +200,8 @@ class Workloads:
             part = values["validation"]
             read = self.once(("validation", part), lambda: reading.examples(part, self.data.classes))
             values = values | {"validation": read}
+        if self.data.has_test_sites and values.get("test") is self.data.test and needs_one_test_set(values):
+            values = values | {"test": examples_of(self.data.test)}  # as if it had begun the comparison
         return values if self.data.are_as_given else reading.pooled_for_partition(values)
 
     def suggested(self, values: Values, is_option: Callable[[str], bool]) -> Values:
@@ -278,9 +286,11 @@ class Workloads:
         if self._is_convex or self.data.text is not None:
             return request, meaning
         if labels.leaf(request.options["train"]) is not labels.leaf(self.data.train):  # of a setting or a method
-            meaning = encoding.Encoding()
-            request = request._replace(data=self.data._replace(declared_classes=self.prior.kept.classes))
-        request, rules = further.aligned(request, self.prior.kept.rules)
+            meaning, declared = encoding.Encoding(), self.prior.kept.classes
+            if labels.declared(request.options["train"]) == self.data.declared_classes != []:  # which the folder keeps
+                declared = self.data.declared_classes
+            request = request._replace(data=self.data._replace(declared_classes=declared))
+        request, rules = further.aligned(request, self.prior.kept.rules, tables.form_in(self._call))
         request = labels.numbered(request)
         classes = list(request.data.classes or meaning.classes)
         return request, meaning._replace(classes=classes, rules=rules and rules._replace(classes=classes))
@@ -311,11 +321,18 @@ class Workloads:
             fields: Values = {"exposes": server_data.EXPOSES, "reads": workload.reads | {"server_data"}}
             workload = dataclasses.replace(workload, at_server=at_server, **fields)
         if not isinstance(request.options["train"], Workload):
-            workload = dataclasses.replace(workload, encoding=meaning)
+            has_test_sites = self.data.has_test_sites and request.options["test"] is self.data.test
+            workload = dataclasses.replace(workload, encoding=meaning, has_test_sites=has_test_sites)
         workload = wrapping.in_scenario(workload, request)
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)
         return workload
+
+
+def needs_one_test_set(values: Mapping[str, Any]) -> bool:
+    """A user's `evaluate` takes a test table as plain examples, and held-out clients are tested on training rows."""
+    usual = _by_name.declaration(values["method"]).usual if "method" in values else {}
+    return any(level.get(name) is not None for level in (values, usual) for name in ("evaluate", "hold_out"))
 
 
 def _is_adaptive(option: tuple[str, Any]) -> bool:

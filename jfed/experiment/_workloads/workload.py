@@ -146,6 +146,7 @@ class Workload:
       scored: further columns, which the host computes.
       blueprint: rebuilds the model without the data, with all that is done to its inputs.
       encoding: what the inputs and outputs of its model mean, which is kept with that model.
+      has_test_sites: whether it tests on the clients of a second table, which `summarise` gets as one set.
       options: those that it was made from, as its kind has completed them; they replace the user's in a cell.
       reads: the names of further options that have had an effect on it.
       refuses: options of a method that have no meaning for it, each with the reason and the fix.
@@ -188,6 +189,7 @@ class Workload:
     reads: frozenset[str] = frozenset()
     refuses: Mapping[str, str] = dataclasses.field(default_factory=dict)
     stages: Stages | None = None
+    has_test_sites: bool = False
     name: str = ""
     has_name_of_kit: bool = False
     note: str = ""

@@ -6,6 +6,7 @@ from typing import Any
 
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.choice import Workloads
+from jfed.experiment._workloads.data import frames
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS
@@ -29,8 +30,34 @@ def designed(
       The design, and the options of the whole call with `train` and `test`.
     """
     design = _routing.with_dp_fedavg(_accumulation.in_own_terms(_design.design(methods, settings, shared)))
+    design, options = _with_frames(design, options | {"train": train})
+    train = options.pop("train")
     design, options = _routing.with_call_options(design, options, reader_options(*design.sources(train)))
-    return design, options | {"train": train, "test": shared.get("test")}
+    return design, options | {"train": train, "test": design.shared.get("test")}
+
+
+def _with_frames(design: Design, options: Values) -> tuple[Design, Values]:
+    """The design and the options of the call, with pandas' frames for the tables of other libraries."""
+    is_label_free = "label" not in _routing._arguments(design.levels)
+    takes_any_test = any(level.get(name) is not None for level in design.levels for name in ("evaluate", "summarise"))
+    converted: dict[int, Any] = {}  # so that cells with the same table still share their workload
+
+    def changed(values: Values) -> Values:
+        label = (design.shared | values).get("label") if is_label_free else None
+
+        def once(part: Any, *, is_train: bool = False) -> Any:
+            if id(part) not in converted:
+                converted[id(part)] = frames.in_pandas(part, label if is_train or not takes_any_test else None)
+            return converted[id(part)]
+
+        names = [name for name in ("train", "test", "validation", "public_data") if name in values]
+        parts: Values = {name: once(values[name], is_train=name == "train") for name in names}
+        if isinstance(values.get("tests"), Mapping):
+            parts["tests"] = {name: once(part) for name, part in values["tests"].items()}
+        return values | parts
+
+    methods, settings = ({name: changed(own) for name, own in x.items()} for x in (design.methods, design.settings))
+    return design._replace(methods=methods, settings=settings, shared=changed(design.shared)), changed(options)
 
 
 def workloads_of(design: Design, options: Values, resumed: Path | None = None, **flags: Any) -> Workloads:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jfed.experiment import _by_name
+from jfed.experiment._workloads.choice import needs_one_test_set
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment.folder import _folder
@@ -36,10 +37,9 @@ def of_settings(design: Design, resumed: Path | None) -> Callable[[str | None], 
 
 
 def _needs_one_test_set(design: Design) -> bool:
-    """A user's functions take a test table as plain examples, and held-out clients are tested on training rows."""
+    """Whether a new comparison leaves a test table in the order of its rows, for a user's function or `hold_out`."""
     usual = [_by_name.declaration(values["method"]).usual for values in design.methods.values()]
-    names = "evaluate", "summarise", "hold_out"
-    return any(level.get(name) is not None for level in (*design.levels, *usual) for name in names)
+    return any(needs_one_test_set(level) or level.get("summarise") is not None for level in (*design.levels, *usual))
 
 
 def _kept_in(design: Design, setting: str) -> Encoding:

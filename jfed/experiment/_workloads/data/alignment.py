@@ -15,10 +15,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate, data, messages
-from jfed._training import _labels
+from jfed._training import _columns, _labels
 from jfed.core import Population
 from jfed.data import _classes, _hugging_face
-from jfed.data._tables import _cells
+from jfed.data._tables import _cells, _spellings
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import encoding, frames
 from jfed.experiment._workloads.data.record import Data
@@ -81,6 +81,36 @@ def inputs(where: str, examples: Any, rules: "Rules | None") -> Any:
     return dict(examples) | {"x": _encoded(where, frame, rules)}
 
 
+def like_arrays(where: str, part: Any, train: Any) -> Any:
+    """A further set with the columns and classes that training arrays remember, as those of `read_table` do."""
+    wanted, examples = remembered(train, "x"), examples_of(part)
+    if not wanted or not isinstance(examples, Mapping):
+        return part
+    own, x = frames.columns(examples) or remembered(part, "x"), examples.get("x")
+    changed = {}
+    if own and own != wanted and {*own} & {*wanted} and not _are_renamed(where, own, wanted):
+        _check_columns(where, own, wanted)
+        changed["x"] = np.asarray(frames.numbers(x))[:, [own.index(name) for name in wanted]]
+    classes, own_classes = remembered(train, "y"), remembered(part, "y")
+    if classes and own_classes and own_classes != classes[: len(own_classes)]:
+        number, y = _classes.numbers(own_classes, classes), np.asarray(examples["y"])
+        if not number.keys().isdisjoint(own_classes) and classes != own_classes[: len(classes)]:
+            if new := [name for name in own_classes if name not in number]:
+                raise ValueError(f"{where}: the training table lacks its class {new[0]!r}. Read it with like=.")
+            changed["y"] = np.where(y < 0, y, np.array([number[name] for name in own_classes], y.dtype)[y.clip(0)])
+    if not changed:
+        return part
+    if isinstance(part, Population):
+        return part._replace(examples={**examples, **{leaf: jnp.asarray(one) for leaf, one in changed.items()}})
+    return {**examples, **changed}
+
+
+def remembered(part: Any, leaf: str) -> list[str]:
+    """The names of the columns of "x", or of the classes of "y", if that array remembers them."""
+    examples = examples_of(part)
+    return _columns.of(examples.get(leaf)).get(leaf, []) if isinstance(examples, Mapping) else []
+
+
 def is_table(part: Any) -> bool:
     """Whether a part of the data has inputs and labels in its columns."""
     if isinstance(part, str | os.PathLike):
@@ -88,20 +118,35 @@ def is_table(part: Any) -> bool:
     return frames.is_frame(part) or isinstance(part, data.Table) or _hugging_face.is_table(part)
 
 
-def second_table(where: str, part: Any, rules: "Rules") -> "Table":
-    """A part for which `is_table` holds, with the features of some rules."""
+def second_table(where: str, part: Any, rules: "Rules", **form: Any) -> "Table":
+    """A part for which `is_table` holds, with the features of some rules; `form` says how a file is written."""
     if isinstance(part, data.Table):
         return unless_alike(where, part, rules)
-    return data.read_table(_hugging_face.frame_of(part) if _hugging_face.is_table(part) else part, like=rules)
+    if isinstance(part, str | os.PathLike):
+        return with_any_column(where, data.read_table(part, like=rules, **form))
+    frame = _hugging_face.frame_of(part) if _hugging_face.is_table(part) else part
+    return with_any_column(where, data.read_table(frame, like=rules))
 
 
-def further(where: str, part: Any, rules: "Rules | None", *, has_table: bool) -> Any:
+def with_any_column(where: str, table: "Table") -> "Table":
+    """Refuses a second table in which no column has a value, since a model would give all its rows one prediction."""
+    columns = list(table.rules.columns) if table.rules else []
+    rows = len(next(iter(table.examples.values())))
+    if columns and all(table.missing.get(name) == rows for name in columns):
+        raise ValueError(
+            f"{where}: it has no known value in any of the columns {_validate.shown(columns)}. Write their names as in "
+            "the training table."
+        )
+    return table
+
+
+def further(where: str, part: Any, rules: "Rules | None", *, has_table: bool, **form: Any) -> Any:
     """A further test or validation set as examples; `has_table` tells whether the training data are a table."""
     from jfed.data._tables import _decoding
 
     if rules is None or not has_table or not is_table(part):
         return inputs(where, part, rules)
-    table = second_table(where, part, rules._replace(client=None))
+    table = second_table(where, part, rules._replace(client=None), **form)
     if "y" not in table.examples:
         raise ValueError(f"{where}: it lacks the column {rules.label!r} of labels. Give a table that has it.")
     # Classes as text, since numbers may be labels or the numbers of classes.
@@ -161,6 +206,10 @@ def with_prior(whole: Data, prior: encoding.Prior) -> Data:
     begun, kept = prior.begun, prior.kept.classes
     if begun is not None and not whole.classes:  # the words in arrays are numbered later
         return whole._replace(declared_classes=begun.classes)
+    if begun is not None and isinstance(whole.declared_classes, _spellings.Numbered):
+        name_of = {str(number): name for number, name in enumerate(whole.declared_classes)}
+        if {*begun.classes} <= name_of.keys() and not {*begun.classes} <= {*whole.classes}:  # as releases read them
+            begun = begun._replace(classes=[name_of[number] for number in begun.classes])
     if begun is not None and begun.classes and list(begun.classes) != list(whole.classes):
         y = np.asarray(examples_of(whole.train)["y"])
         used = whole.classes if y.ndim != 1 else [whole.classes[i] for i in np.unique(y[y >= 0])]

@@ -8,13 +8,38 @@ from typing import Any
 
 import numpy as np
 
+from jfed import _machine
+from jfed.data._tables import _libraries, _site_files
+from jfed.data._tables._libraries import is_frame
 from jfed.experiment._workloads.data import libsvm
-from jfed.graphs.readers._common import is_a, is_sparse
+from jfed.graphs.readers._common import is_sparse
 
 
-def is_frame(value: Any) -> bool:
-    """Whether a value is a `pandas.DataFrame`."""
-    return is_a(value, "pandas", "DataFrame")
+def in_pandas(part: Any, label: Any = None) -> Any:
+    """A part of the data with a frame for each table of another library; any other value stays as it is.
+
+    Args:
+      part: a table, examples whose "x" is one, or a training and a test set.
+      label: the column to predict, if the data must be tables. A dict or a list of tables is then one for each site,
+        and a dict of columns is one table.
+
+    Returns:
+      The same object if nothing in it changes.
+    """
+    if isinstance(part, Mapping) and "x" in part:
+        x = _libraries.as_frame(part["x"])
+        return part if x is part["x"] else {**part, "x": x}
+    if label is not None and type(part) in (dict, list) and part:
+        by_name = part if isinstance(part, dict) else {f"{i:0{len(str(len(part)))}}": x for i, x in enumerate(part)}
+        tables = {str(name): _libraries.as_frame(one) for name, one in by_name.items()}
+        if all(map(is_frame, tables.values())):
+            return _site_files.Frames(tables)
+        if str(label) in tables and all(np.ndim(column) == 1 for column in tables.values()):
+            return _machine.optional("pandas", "tables").DataFrame(tables)
+    if type(part) is tuple:
+        sets = tuple(map(in_pandas, part))
+        return part if all(new is old for new, old in zip(sets, part, strict=True)) else sets
+    return _libraries.as_frame(part)
 
 
 def numbers(x: Any) -> Any:
@@ -44,11 +69,15 @@ def label_of(examples: Any) -> str:
     return name
 
 
+def needs_encoding(examples: Any) -> bool:
+    """Whether a value has the examples "x" and "y", whose inputs are a frame with words or missing values."""
+    has_frame = bool(columns(examples)) and examples.keys() == {"x", "y"} and np.ndim(examples["y"]) == 1
+    return has_frame and not are_numbers(examples["x"])
+
+
 def as_table(examples: Any) -> Any:
-    """One frame of examples "x" and "y" whose inputs have words or missing values, and so need a reader; else None."""
-    if not columns(examples) or examples.keys() != {"x", "y"} or np.ndim(examples["y"]) != 1:
-        return None
-    if are_numbers(examples["x"]):
+    """One frame of examples for which `needs_encoding` holds; else None."""
+    if not needs_encoding(examples):
         return None
     y = getattr(examples["y"], "array", examples["y"])  # by position, whatever its index
     return examples["x"].set_axis(columns(examples), axis=1).assign(**{label_of(examples): y})

@@ -44,6 +44,11 @@ def leaf(part: Any) -> Any:
     return y if hasattr(y, "dtype") and getattr(y, "is_fully_addressable", True) else None
 
 
+def declared(train: Any) -> list[str]:
+    """The classes that the labels of examples declare, if they are a `pandas.Categorical`."""
+    return _classes.declared(train.get("y")) if isinstance(train, Mapping) else []
+
+
 def tested(options: Values) -> dict[str, Tree]:
     """The test and validation examples with labels among the options of a cell, each by its place in the call."""
     sets = options["tests"] if isinstance(options.get("tests"), Mapping) else {}

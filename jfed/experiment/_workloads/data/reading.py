@@ -11,7 +11,7 @@ import numpy as np
 from jfed import data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population
-from jfed.data import _classes, _hugging_face
+from jfed.data import _hugging_face
 from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
@@ -21,6 +21,7 @@ from jfed.experiment._workloads.data import (
     held_out,
     hugging_face,
     images,
+    labels,
     libsvm,
     partitions,
     public,
@@ -53,7 +54,7 @@ def reader_options(*sources: Any) -> tuple[str, ...]:
 def needs_reading(source: Any) -> bool:
     """Whether a value of `train` is a name, a file or another library's data set, and not yet examples."""
     is_read_by_jfed = isinstance(source, str | os.PathLike | data.Images | data.Table | data.SparseTable | data.Words)
-    is_read_by_jfed |= tables.are_several(source)
+    is_read_by_jfed |= tables.are_several(source) or frames.needs_encoding(source)
     return is_read_by_jfed or frames.is_frame(source) or frames.are_sparse(source) or _is_data_set(source)
 
 
@@ -152,7 +153,8 @@ def examples(source: Any, classes: Sequence[str]) -> Any:
 def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     """`read`; under "like", the options may have the file from which rules or vocabulary come."""
     like, of_public, has_public = options.get("like"), None, options.get("public_data") is not None
-    like = like if isinstance(like, str | os.PathLike) and not tables.are_several(like) else None
+    is_one_file = isinstance(like, str | os.PathLike) and not tables.are_several(like)
+    like = like if is_one_file or frames.is_frame(options.get("public_data")) else None
     own_test, data_set, is_whole = None, "", options.get("for_problem", False) and test is None
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time, usual_task, has_name_of_kit = options.get("time"), None, False
@@ -248,8 +250,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         whole = train._replace(name=name or "", test=train.test if test is None else test)
     else:
         whole = Data(train, test, name or "", own_test=pytorch.examples(own_test), data_set=data_set, are_read=is_own)
-        declared = _classes.declared(train.get("y")) if isinstance(train, Mapping) else []
-        whole = whole._replace(feature_names=frames.columns(train), declared_classes=declared)
+        whole = whole._replace(feature_names=frames.columns(train), declared_classes=labels.declared(train))
     has_reader = whole.kind != "arrays" or isinstance(train, Data)
     whole = whole._replace(has_name_of_kit=has_name_of_kit)
     whole = whole._replace(test=examples(whole.test, whole.classes)) if _hugging_face.is_source(whole.test) else whole
@@ -280,11 +281,11 @@ def _own_part(kind: str, given: Any, options: Values) -> Any:
         return given
     named = registry.object_in(kind, given)
     if not callable(named):
-        return named
+        return frames.in_pandas(named)
     supplied = {"key": jax.random.key(0), "download": options.get("download", False)}
     if "seed" in _by_name.required(named) and "seed" not in dict(_spelling.name_of(given).arguments):
         return lambda seed: registry.made("data", given, supplied | {"seed": seed})
-    return registry.made("data", given, supplied)
+    return frames.in_pandas(registry.made("data", given, supplied))
 
 
 def _own_data(text: str, options: Values) -> tuple[Any, Any]:

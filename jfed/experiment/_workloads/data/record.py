@@ -43,6 +43,7 @@ class Data(NamedTuple):
     are_read: bool = False  # whether arrays came from a reader, a user's file or a given partition
     feature_names: Sequence[str] = ()  # of a table, as in `data.Table`
     parties: Mapping[str, Sequence[str]] = {}  # the columns of each, if they have a file each
+    has_test_sites: bool = False  # whether `test` is by the clients that a second table names
     holder: str | None = None  # that of them with the labels
     declared_classes: Sequence[str] = ()  # by a table, a library or a kept model; each has a logit, even without rows
 

@@ -11,9 +11,9 @@ import numpy as np
 from jfed import _validate, data, messages
 from jfed._storage import _files
 from jfed._training import _labels
-from jfed.core import Tree
+from jfed.core import Population, Tree
 from jfed.data import _classes
-from jfed.data._tables import _site_files
+from jfed.data._tables import _cells, _site_files, _spellings
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import alignment, frames, labels
 from jfed.experiment._workloads.data.record import Data
@@ -28,7 +28,7 @@ def are_several(source: Any) -> bool:
     from jfed.data._images import _parquet
 
     if not isinstance(source, str | os.PathLike) or _files.is_url(os.fspath(source)):
-        return _site_files.are_named(source)
+        return _site_files.are_named(source) or isinstance(source, _site_files.Frames)
     files = _site_files.tables_in(_files.located(source))
     of_parquet = [file for file in files if file.suffix.lower() == ".parquet"]
     return bool(files) and not (of_parquet and _parquet.holds_images(of_parquet[0]))
@@ -71,7 +71,7 @@ def read(
     source, test = _splits(source, test)
     if isinstance(source, dict) and "client" in own:
         raise ValueError(f"compare(client={own['client']!r}): each file is a client. Name that column in leave_out.")
-    of_file = {name: own[name] for name in own.keys() & {*of_reader("second table")}}
+    of_file = form_in(own)
 
     def in_order(file: Any, table: "Table") -> "Table":
         from jfed.data._tables._times import order_of
@@ -99,9 +99,12 @@ def read(
         table = by_rules(source, _sites.rules_of(summaries))
     else:
         table = in_order(source, data.read_table(source, needs_features=not are_series, **own))
+    if first is not None and not isinstance(source, dict):
+        _note_unread(source, table, own)
     table = alignment.recoded(alignment.OF_START, table, kept)
     if _is_file(test) or frames.is_frame(test):
         test = by_rules(test, _with_kept_classes(table, kept))
+        test = test if are_series else alignment.with_any_column("compare(test)", test)
     return table, test, None if first is None else first.examples
 
 
@@ -120,7 +123,7 @@ def of_parties(source: Any, test: Any, options: Values, kept: "Rules | None", *,
     if train.holder is None:
         raise ValueError(f"compare(label={own['label']!r}): no party has this column. Check its name.")
     words = [*train.words, *{own["label"]} & {*named}]
-    if isinstance(test, dict) and _site_files.are_named(test):
+    if isinstance(test, dict) and are_several(test):
         only = [name for name in train.frame if name != id]
         test = _parties.joined(test, words=words, only=only, **of_files | {"leave_out": ()}).frame
     table, test, _ = read(train.frame.drop(columns=id), test, own | {"words": words}, kept=kept)
@@ -135,13 +138,14 @@ def _with_kept_classes(table: "Table", kept: "Rules | None") -> "Rules | None":
     if kept is None or table.rules is None or not table.classes:
         return table.rules
     shared = _classes.numbers(kept.classes, table.classes)
-    return table.rules._replace(classes=[*table.classes, *(name for name in kept.classes if name not in shared)])
+    added = [name for name in kept.classes if name not in shared]
+    return table.rules._replace(classes=[*table.classes, *added]) if added else table.rules
 
 
 def _is_file(part: Any) -> bool:
     """Whether a part of the data is a file, a list of shards, or a file for each site."""
     are_shards = isinstance(part, list) and bool(part) and all(isinstance(one, Path) for one in part)
-    return isinstance(part, str | os.PathLike) or are_shards or _site_files.are_named(part)
+    return isinstance(part, str | os.PathLike) or are_shards or are_several(part)
 
 
 def _splits(source: Any, test: Any) -> tuple[Any, Any]:
@@ -149,12 +153,23 @@ def _splits(source: Any, test: Any) -> tuple[Any, Any]:
     of_source: Mapping[str, Any] = _site_files.splits_of(source) if are_several(source) else {"train": source}
     if are_several(test):
         of_test = _site_files.splits_of(test)
-        test = of_test.get("test") or of_test.get("validation") or of_test["train"]
+        test = of_test.get("test", of_test.get("validation", of_test.get("train")))
     elif test is None:
-        test = of_source.get("test") or of_source.get("validation")
+        test = of_source.get("test", of_source.get("validation"))
     if of_source.keys() >= {"test", "validation"}:
         messages.note("The tables that are named for validation are left out. Runs validate on a share of training.")
     return of_source["train"], test
+
+
+def _note_unread(source: Any, table: "Table", options: Values) -> None:
+    """Names the columns of a training table that it loses, since the public table lacks them."""
+    from jfed.data._tables import _sites
+
+    assert table.rules is not None
+    named = [*table.rules.columns, table.rules.label, options.get("client", ""), *options.get("leave_out", ()), ""]
+    known = {*map(_cells.folded, named)}
+    if unread := [name for name in _sites.header(source, **options) if _cells.folded(name) not in known]:
+        messages.note(f"compare(public_data): it lacks the columns {_validate.shown(unread)}, which are left out.")
 
 
 def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table":
@@ -165,6 +180,11 @@ def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table
         if "client" not in options:
             raise
         return data.read_table(path, needs_features=needs_features, **options | {"client": None})
+
+
+def form_in(options: Values) -> Values:
+    """Those options that say how the files of a comparison are written."""
+    return with_columns({name: options[name] for name in options.keys() & {*of_reader("second table")}})
 
 
 def with_columns(options: Values) -> Values:
@@ -189,6 +209,8 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool = Fa
     test = alignment.inputs("compare(test)", test, table.rules)
     if isinstance(test, data.Table) and "y" not in test.examples:
         raise ValueError("compare(test): the table has no column of labels; give one that has.")
+    if task == "regression" and isinstance(table.classes, _spellings.Numbered):  # such as the stars of reviews
+        table = table._replace(classes=[], rules=table.rules and table.rules._replace(classes=[]))
     kind, rules = _task(table, test, task), table.rules
     train: Tree
     if kind == "regression":
@@ -196,16 +218,20 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool = Fa
         test = _as_amounts(test) if isinstance(test, data.Table) else test
     else:
         train, test, names = labels.of_table(table, test, is_declared=task is not None)
-        rules = rules and rules._replace(classes=names)
+        rules = rules if rules is None or rules.classes == names else rules._replace(classes=names)
     if table.owner is not None:
         train = data.by_owner(train, table.owner)
+    has_test_sites = False
     if isinstance(test, data.Table):
         is_pooled = pools_test and not by_client
         test = test.examples if is_pooled else _test_examples(test, table.clients, needs_clients=by_client)
+        has_test_sites = isinstance(test, Population) and not by_client
     whole = Data(
         train, test, kind=kind, rules=rules, classes=names, clients=table.clients, declared_classes=table.classes
     )
-    return whole._replace(is_renumbered=not table.classes, feature_names=table.names.get("x", ()))
+    return whole._replace(
+        is_renumbered=not table.classes, feature_names=table.names.get("x", ()), has_test_sites=has_test_sites
+    )
 
 
 def _test_examples(test: "Table", clients: list[str], *, needs_clients: bool) -> Tree:
