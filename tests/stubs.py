@@ -20,7 +20,7 @@ from typing import Any
 
 from released import surface
 
-from jfed import _moved, algorithms, data, deploy, graphs, models, plot, report, run
+from jfed import _moved, algorithms, data, deploy, experiment, graphs, models, plot, report, run
 from jfed.data._tables._cells import Format
 from jfed.experiment import options
 from jfed.graphs.readers import libraries, npz, planetoid, tables, text_folders
@@ -69,12 +69,14 @@ def stated_options() -> dict[Callable, list[str]]:
     of_compare = [row.name for row in options.of_topic(None) if row.owner != "command"]
     of_round = options.names("sgd", "recipe", "model", "method", "reader", "attack", "threat")
     of_round += ("partition", "num_clients", "cohort", "test", "loss", "work", "sampler", "protocol")
+    of_replay = (*options.names("sgd", "recipe"), "cohorts", "batches", "test")
     of_graphs = [npz.read_npz, planetoid.read_planetoid, text_folders.read_tu, text_folders.read_ogb]
     of_graphs += [libraries.from_pyg, libraries.from_networkx, tables.read_tables]
     decentralised = sys.modules["jfed.gossip.decentralised"]
     return {
         run.compare: [*of_compare, ANY_NAME],
         run.profile: [*(name for name in of_compare if name in of_round), ANY_NAME],
+        experiment.replay: [*(name for name in of_compare if name in of_replay), ANY_NAME],
         algorithms.build: keywords(algorithms.federated, 1),
         algorithms.in_python: list(sys.modules["jfed.algorithms.in_python"]._OPTIONS),
         decentralised.with_options: sorted(decentralised._OPTIONS),

@@ -69,5 +69,10 @@ def compare(
 
 def replay(
     method: Any, model: Any, train: Any, weights: Sequence[Weights] | Mapping[int, Weights], *,
-    personal: Mapping[int, Mapping[int, Weights]] | None = None, tolerance: float = 0.0001, test: Any = ...,
+    personal: Mapping[int, Mapping[int, Weights]] | None | Any = None, tolerance: float | Any = 0.0001, test: Any = ...,
+    cohorts: Any = ..., epochs: int | Any = ..., batch_size: int | Any = ..., learning_rate: float | Any = ...,
+    momentum: float | Any = ..., local_steps: int | Any = ..., optimizer: Any = ..., client_optimizer: Any = ...,
+    warmup: float | Any = ..., lr_schedule: Any = ..., accumulate: int | Any = ..., keep_optimizer: bool | Any = ...,
+    drop_last: bool | Any = ..., shuffle: bool | Any = ..., batches: Any = ..., weight_decay: float | Any = ...,
+    clip: float | Any = ..., decay: float | Any = ..., augment: Any = ..., **options: Any,
 ) -> Replay: ...
