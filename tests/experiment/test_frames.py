@@ -79,8 +79,9 @@ def test_a_frame_that_needs_encoding_is_sent_to_the_reader_of_tables(age):
     train = in_frame(small_comparisons.TRAIN)
     train["x"]["age"] = ["young" if age == "old" else 20.0, age] * 120
     problem.close(data_of(train, 0.2), data_of(train["x"].assign(buys=train["y"]), 0.2, label="buys"))
+    problem.close(data_of(small_comparisons.TRAIN, 0.2, {"own": {"train": train}}), data_of(train, 0.2))
     with pytest.raises(ValueError, match="words, categories, missing values"):
-        data_of(small_comparisons.TRAIN, 0.2, {"own": {"train": train}})
+        small_comparisons.cells_of({"own": {"method": "fedavg", "train": train}}, test=0.2, model="mlp:4")
 
 
 def test_columns_in_another_order_are_matched_by_name_and_a_frame_without_a_label_is_refused():
