@@ -1,6 +1,7 @@
 """Seeded tables, and what a fixed model must predict for their test rows, by whichever route these enter."""
 
 import contextlib
+import json
 import re
 import warnings
 import zlib
@@ -8,6 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+from pyarrow import parquet
 
 from helpers import small_comparisons
 from jfed import messages
@@ -53,9 +56,17 @@ def shuffled(frame, rng):
 
 
 def written(frame, path, rng):
-    """Writes a frame with any order of columns, separator and mark for gaps."""
+    """Writes a frame with any order of columns, separator and mark for missing values."""
     path.parent.mkdir(exist_ok=True)
     shuffled(frame, rng).to_csv(path, index=False, sep=rng.choice([*",;\t"]), na_rep=rng.choice(["", "NA", "?"]))
+    return path
+
+
+def with_class_label(frame, classes, path):
+    """Writes a Parquet file as Hugging Face's datasets do, with "outcome" as a `ClassLabel`."""
+    table = pa.Table.from_pandas(frame.assign(outcome=frame.outcome.map(classes.index)), preserve_index=False)
+    about = {"info": {"features": {"outcome": {"_type": "ClassLabel", "names": classes}}}}
+    parquet.write_table(table.replace_schema_metadata({"huggingface": json.dumps(about)}), path)
     return path
 
 
@@ -63,15 +74,15 @@ def features(train, rows):
     """The features of some rows by their names, with plain pandas."""
     found = {}
     for name in train.columns.drop(["outcome", "site"]):
-        is_gap = rows[name].isna()
+        is_missing = rows[name].isna()
         if train[name].dtype.kind == "f":
             found[name] = rows[name].fillna(train[name].mean())
         else:
             known = train[name].dropna().unique()
             found |= {f"{name}={word}": rows[name] == word for word in known}
-            is_gap = ~rows[name].isin(known)
+            is_missing = ~rows[name].isin(known)
         if train[name].isna().any():
-            found[f"{name} missing"] = is_gap
+            found[f"{name} missing"] = is_missing
     return pd.DataFrame(found).astype(float)
 
 
