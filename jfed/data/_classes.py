@@ -35,6 +35,8 @@ _TRUTHS = {"false": "0", "true": "1"}
 def name_of(cell: Any) -> str:
     """The name of a class: "1.0", as pandas writes 1 in a column with missing values, is "1"."""
     name = _names.word(cell)
+    if whole := re.fullmatch(r"([-+]?\d{1,100})\.0+", name):  # a float would round a long id
+        return str(int(whole[1]))
     value = _cells.number(name, ".")
     is_plain = re.fullmatch(r"[-+]?\d+([eE]\d+)?", name)  # 2E1 is a code; programs write 2e+01
     return str(int(value)) if value is not None and value % 1 == 0 and not is_plain else name
@@ -62,7 +64,9 @@ def declared(column: Any, missing: Collection[str] = ()) -> list[str]:
         return []
     names = [name for name in dict.fromkeys(map(_names.word, categories)) if name.casefold() not in {"", *missing}]
     are_numbers = all(_cells.number(name, ".") is not None for name in names)
-    if are_numbers and names in (sorted(names), sorted(names, key=float)):  # as astype("category") orders them
+    if are_numbers and names == sorted(names, key=float):
+        return []
+    if are_numbers and names == sorted(names) and not column.dtype.ordered:  # as astype("category") orders them
         return []
     return [name for name in names if name in without_none(names)]
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from jfed import _machine, _torch, messages
 from jfed._storage import _files
+from jfed.data._tables import _libraries
 from jfed.data.download import with_progress
 
 _ROWS_A_READ = 256
@@ -129,8 +130,7 @@ def frame_of(part: Any) -> Any:
         return pandas.concat(frames, ignore_index=True)
     frame = part.to_pandas()
     for name in columns_of(part, "ClassLabel"):
-        names = part.features[name].names
-        frame[name] = pandas.Categorical(frame[name].map(dict(enumerate(names))), list(dict.fromkeys(names)))
+        frame[name] = _libraries.with_names(frame[name], part.features[name].names)
     return frame
 
 

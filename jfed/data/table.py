@@ -38,6 +38,11 @@ class Rules(NamedTuple):
     classes: list[str]
     missing: list[str]
 
+    @property
+    def _beside_fields(self) -> dict[str, bool]:
+        """What else their JSON holds."""
+        return {"numbered": True} if isinstance(self.classes, _spellings.Numbered) else {}
+
 
 class Table(NamedTuple):
     """A table as arrays; E rows."""
@@ -171,7 +176,7 @@ def read_table(
             if rules is None:
                 _check_dates(cells, name, column)
             elif name not in rules.gaps and name not in absent:
-                _report_missing(cells, name, column)
+                _report_missing(cells, name, column, gap_words[name])
         return column
 
     found = _all_columns(read_column, held)
@@ -209,6 +214,7 @@ def stored_rules(saved: Any, where: Any) -> Rules:
     if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
         raise ValueError(f"read_table(like={where}): it holds no rules; write it by report.save(run, rules=...).")
     rules = Rules(*(saved[name] for name in Rules._fields))
+    rules = rules._replace(classes=_spellings.Numbered(rules.classes)) if saved.get("numbered") else rules
     return rules._replace(columns={name: math.nan if x is None else x for name, x in rules.columns.items()})
 
 
@@ -340,9 +346,14 @@ def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> It
         yield gap
 
 
-def _report_missing(cells: _cells.Cells, name: str, column: _Column) -> None:
-    """Says what fills the missing values in a column of numbers that had none in the first table."""
-    if isinstance(column.learned, list) or not column.gap.any():
+def _report_missing(cells: _cells.Cells, name: str, column: _Column, marks: Iterable[Any]) -> None:
+    """Says what fills the missing values in a column that had none in the first table; new words have another note."""
+    if not column.gap.any():
+        return
+    if isinstance(column.learned, list):
+        words = cells.frame[name].map(lambda cell: "" if _cells.is_gap(cell) else _names.word(cell).casefold())
+        if (is_missing := column.gap & words.isin(["", *(str(x).casefold() for x in marks)]).to_numpy()).any():
+            messages.note(f"{cells.describe(name, is_missing)}, and gets 0 for each word of the first table.")
         return
     if math.isnan(column.learned):
         raise cells.error(name, column.gap, ", and the model has no mean for this column; fill it in.")

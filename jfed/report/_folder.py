@@ -381,7 +381,7 @@ def _plain(value: Any, name: str, nonfinite: Callable[[float], Any] = lambda _: 
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
-        value = value._asdict()
+        value = value._asdict() | getattr(value, "_beside_fields", {})  # a released tuple cannot gain a field
     if isinstance(value, Mapping):
         return {str(key): _plain(item, f"{name}[{key!r}]", nonfinite) for key, item in value.items()}
     if isinstance(value, list | tuple):

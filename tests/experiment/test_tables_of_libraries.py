@@ -1,6 +1,7 @@
 """What a library or a format says about columns and classes holds, whichever way a table enters."""
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -10,7 +11,7 @@ from helpers import small_comparisons
 from helpers.routes import with_class_label
 from pyarrow import parquet
 
-from jfed import data, run
+from jfed import data, report, run
 from jfed.experiment._workloads.data import reading
 
 LABEL = {"label": "outcome"}
@@ -116,3 +117,36 @@ def test_a_frame_for_each_site_trains_as_the_pooled_frame_does(tmp_path):
     np.testing.assert_array_equal(first["fedavg"]["loss"], second["fedavg"]["loss"])
     named = json.loads((tmp_path / "sites" / "data.json").read_text())["clients"]
     assert [client["name"] for client in named] == ["north", "south"]
+
+
+def test_stored_rules_still_take_the_numbers_of_declared_classes(labelled, tmp_path):
+    report.save(report.open_run(tmp_path / "run", {}), rules=data.read_table(labelled, **LABEL).rules)
+    later = data.read_table(ROWS.assign(outcome=NUMBERS), like=tmp_path / "run" / "rules.json")
+    np.testing.assert_array_equal(later.examples["y"], NUMBERS)
+
+
+def test_declared_names_that_are_numbers_keep_their_order(tmp_path):
+    rows = ROWS.assign(outcome=["10", "2"] * 10)
+    file = with_class_label(rows, ["10", "2"], tmp_path / "train.parquet")
+    assert [data.read_table(source, **LABEL).classes for source in (file, parquet.read_table(file))] == 2 * [
+        ["10", "2"]
+    ]
+
+
+def test_a_long_code_with_a_decimal_point_is_not_rounded_to_its_neighbour():
+    first = data.read_table(ROWS[:2].assign(code=["110101199003070000", "110101199003070001"]), words=["code"], **LABEL)
+    later = data.read_table(ROWS[1:2].assign(code=["110101199003070001.0"]), like=first)
+    np.testing.assert_array_equal(later.examples["x"], first.examples["x"][1:])
+
+
+@pytest.mark.parametrize("cell", [None, "", "NA"])
+def test_a_missing_category_that_the_first_table_lacks_is_named(cell, capsys):
+    first = data.read_table(ROWS.assign(ward=["north", "south"] * 10), **LABEL)
+    data.read_table(ROWS[:2].assign(ward=["north", cell]), like=first)
+    assert re.search("'ward' is .*, and gets 0 for each word", capsys.readouterr().err)
+
+
+def test_a_data_set_of_hugging_face_takes_a_test_file_by_its_name(tmp_path):
+    datasets = pytest.importorskip("datasets")
+    ROWS[:6].to_csv(tmp_path / "test.csv", index=False)
+    assert len(reading.read(datasets.Dataset.from_pandas(ROWS), str(tmp_path / "test.csv"), LABEL).test["y"]) == 6

@@ -33,15 +33,20 @@ def as_frame(value: Any) -> Any:
     return value
 
 
+def with_names(numbers: Any, names: list[str]) -> Any:
+    """The `Categorical` of a `ClassLabel` column. It is ordered, so that nothing takes its order for the alphabet's."""
+    categorical = _machine.optional("pandas", "tables").Categorical
+    return categorical(numbers.map(dict(enumerate(names))), list(dict.fromkeys(names)), ordered=True)
+
+
 def _of_arrow(table: Any) -> Any:
     """A `ClassLabel` of Hugging Face's datasets becomes a `Categorical`, as it does in a `Dataset`."""
     from jfed.data._images import _parquet
 
-    pandas = _machine.optional("pandas", "tables")
     frame = table.to_pandas()
     for column, names in _parquet._class_names(Path("the table"), table.schema).items():
         if column in frame:
-            frame[column] = pandas.Categorical(frame[column].map(dict(enumerate(names))), list(dict.fromkeys(names)))
+            frame[column] = with_names(frame[column], names)
     return frame
 
 

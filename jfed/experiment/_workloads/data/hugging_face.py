@@ -127,7 +127,7 @@ def _test_part(parts: Splits, train_name: str, test: Any) -> Any:
     if is_source(test):
         given = _splits(test)
         return given["train"] if len(given) == 1 and "train" in given else given[_name("test", given, "test")]
-    if isinstance(test, str):
+    if isinstance(test, str) and (test in parts or not _files.located(test).is_file()):
         return parts[_name("test", parts, test)]
     usual = [parts[name] for name in _TESTS if name in parts and name != train_name and _has_labels(parts[name])]
     return usual[0] if usual and test is None else None
