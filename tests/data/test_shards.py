@@ -81,7 +81,8 @@ def test_names_of_missing_files_do_not_become_texts_in_silence(tmp_path):
 
 
 def test_a_saved_data_set_has_the_rows_of_its_listed_shards_and_its_classes(tmp_path):
-    assert table(saved(tmp_path)) == table(FRAME)
+    (*arrays, rules), (*expected, of_frame) = table(saved(tmp_path)), table(FRAME)
+    assert arrays == expected and rules == of_frame._replace(classes=["no", "maybe"])
     assert texts(tmp_path, label="y") == texts(FRAME, label="y", classes=["no", "maybe"])
     assert texts(saved(tmp_path, FRAME.assign(text=[CHAT] * 4))) == texts([CHAT] * 4)
 
