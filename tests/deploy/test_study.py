@@ -340,7 +340,7 @@ def test_the_folder_names_a_site_that_missed_rounds_or_has_one_class(folder):
     with pytest.warns(messages.ResultInDoubt):
         result = studies.deployed(study, "out", nodes)
     kept_warnings = "".join(file.read_text() for file in (folder / "out").rglob("jfed_warnings.json"))
-    assert "node hungary gave no answer in some rounds" in kept_warnings and "node va gave" not in kept_warnings
+    assert "site 'hungary' missed some rounds" in kept_warnings and "'va' missed" not in kept_warnings
     assert "site 'va' has no auc, since it has too few classes" in kept_warnings
     assert "all are sampled" in result.description and "no value" in str(result)
 

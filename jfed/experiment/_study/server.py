@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import deploy, messages
+from jfed import _marks, deploy, messages
 from jfed._jax.programs import is_compiling
 from jfed._storage import _files, _formats
 from jfed.core import Algorithm, Population, Tree
@@ -187,6 +187,7 @@ class Sites:
         """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
         answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, algorithm, state, places)
         self._warn_of_absent(answers, "an evaluation lacks its scores", "Compare rounds by the columns of single sites")
+        self._warn_of_missed_rounds()
         for client, own in answers.items():
             if own and (undefined := [name for name in metrics if np.isnan(own.get(name, 0.0))]):
                 self._warn_of_undefined(client, undefined, is_empty=not part.size[client])
@@ -227,6 +228,13 @@ class Sites:
             if client not in answers:
                 what = f"compare(listen=...): site {name!r} did not answer, so {result}"
                 messages.warn(messages.DoubtfulTraining, what, fix)
+
+    def _warn_of_missed_rounds(self) -> None:
+        """Names each site without which a round of this run has trained, since nothing else in the folder does."""
+        nodes: Any = _marks.of(self.client_map).nodes
+        for client in sorted(nodes.session.asker.passed_over):
+            what = f"compare(listen=...): site {self.names[client]!r} missed some rounds, which trained without it"
+            messages.warn(messages.DoubtfulTraining, what, "The column `reports` counts the sites that answered")
 
     def _warn_of_undefined(self, client: int, metrics: list[str], *, is_empty: bool) -> None:
         """Says why a site has no score, unless its model has diverged, which the table says."""

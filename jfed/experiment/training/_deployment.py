@@ -39,7 +39,7 @@ class Deployment:
         self._folder, self.has_nodes = run.folder, self._session is not None
         self.counts_unanswered = not _declaration.of(algorithm).in_python
         self._stored = _stored_shapes(run)
-        self._size, self._absent = np.zeros(0, np.int64), set[int]()
+        self._size = np.zeros(0, np.int64)
         self._members: set[int] | None = None  # the clients of a population that only has the sizes of nodes
 
     def with_all_clients(self, population: Any) -> Any:
@@ -104,7 +104,6 @@ class Deployment:
                     )
                 if moment.round % every == 0 or moment.round == options["rounds"]:
                     self._warn_of_strangers()
-                    self._warn_of_absences()
                     yield _joined(waiting)
                     waiting = []
         except Exception:
@@ -119,14 +118,6 @@ class Deployment:
             self._members |= strangers
             what = f"record: the run began without {asker.listed(strangers)}, and does not ask later nodes to train"
             messages.warn(messages.DoubtfulTraining, what, "Begin a new run that waits for all nodes")
-
-    def _warn_of_absences(self) -> None:
-        """Warns once of each node that has missed a round, since nothing else in the folder names it."""
-        asker = self._session.asker
-        for client in sorted(asker.passed_over - self._absent):
-            self._absent.add(client)
-            what = f"record: {asker.listed([client])} gave no answer in some rounds, which trained without it"
-            messages.warn(messages.DoubtfulTraining, what, "The column `reports` counts the nodes that answered")
 
     def _is_of_sizes(self, population: Population | Source) -> bool:
         """Whether this is a population of `deploy.population`, which knows only the nodes that are connected."""
