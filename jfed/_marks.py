@@ -79,6 +79,7 @@ class Marks(Interface):
     in_buckets: Callable | None = None  # of a compressed ring: its way for `collectives._buckets`
     rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
+    poisons: Any = None  # of a malicious work's `finish`: what its attack does to a client in plain Python
     covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses

@@ -68,6 +68,8 @@ def generators_seeded(seed: int) -> Iterator[None]:
         of_python, of_numpy = random.getstate(), np.random.get_state()
         if torch is not None:
             torch.default_generator.manual_seed(seed)
+        if torch is not None and torch.cuda.is_initialized():  # whose generators are not restored
+            torch.cuda.manual_seed_all(seed)
         random.seed(seed)
         np.random.seed(seed)
         try:

@@ -133,7 +133,7 @@ MARKS = set(
     "method orders head units normalises_images torch graph members traits view nodes declaration owner "
     "copied_from features_and_logits inputs found_head call scales_bytes independent made_of masks rows "
     "reads_rows start most_rows private inside_clipping for_single_examples handles_noise local_steps stacks "
-    "compresses in_buckets rounds protects covered origin computes_as".split()
+    "compresses in_buckets rounds protects covered poisons origin computes_as".split()
 )
 CONTEXTS = {
     "_cpu/_cores/call.py": 1,

@@ -186,7 +186,7 @@ class Encoder:
             fields |= getattr(value, "__dict__", {})
         else:
             raise NotStorable(f"{path} is a {kind.__name__}" + (f" of {value.dtype}" if kind is np.ndarray else ""))
-        if _class(kind.__module__, kind.__qualname__, self._classes) is not kind:
+        if class_named(kind.__module__, kind.__qualname__, self._classes) is not kind:
             raise NotStorable(f"{path} is a {kind.__name__}, whose class is defined within the round")
         return ["record", self._fields(fields, path), kind.__module__, kind.__qualname__]
 
@@ -281,8 +281,8 @@ def _loaded(target: Any, contents: Any, modes: list[bool]) -> Any:
     return target
 
 
-def _class(module: str, name: str, classes: list[type]) -> Any:
-    """Reads only what modules and classes hold, so that no code of theirs runs."""
+def class_named(module: str, name: str, classes: list[type]) -> Any:
+    """Finds a class or a function; it reads only what modules and classes hold, so that no code of theirs runs."""
     found = sys.modules.get(module)
     for word in name.split("."):
         found = getattr(found, "__dict__", {}).get(word)
@@ -290,7 +290,7 @@ def _class(module: str, name: str, classes: list[type]) -> Any:
 
 
 def _record(module: str, name: str, fields: dict[str, Any], known: Known | None) -> Any:
-    kind = _class(module, name, known.classes if known else [])
+    kind = class_named(module, name, known.classes if known else [])
     if kind is None and known is None:
         return types.SimpleNamespace(**fields)
     if isinstance(kind, type) and issubclass(kind, tuple) and getattr(kind, "_fields", None) == tuple(fields):

@@ -186,6 +186,8 @@ class Declaration:
       on_mesh: of `parallel.on_mesh`, what it has planned.
       simulates_server: of a strategy, whether one device computes for all workers of a server.
       nodes: those of its client map, if that sends the work to other machines.
+      is_eager: whether its clients are plain Python, which takes from the work only its steps and its attack.
+      tests_itself: `(state, test examples, population) -> {metric: [N]}`, if such clients test themselves.
     """
 
     name: str = "algorithm"
@@ -214,6 +216,8 @@ class Declaration:
     on_mesh: Any = None
     simulates_server: bool = False
     nodes: _marks.Nodes | None = None
+    is_eager: bool = False
+    tests_itself: Callable[[Tree, Tree, Population], dict[str, np.ndarray]] | None = None
 
     def gradients_in_step(self, key: jax.Array) -> int | jax.Array:
         """The gradients of one local step in the round of this key."""

@@ -22,6 +22,7 @@ from jfed.algorithms.domains.fed_ga import fed_ga
 from jfed.algorithms.domains.fedsr import fedsr
 from jfed.algorithms.domains.fpl import fpl
 from jfed.algorithms.downlink import DownlinkState, compressed_downlink
+from jfed.algorithms.eager import eager
 from jfed.algorithms.fedasync import fedasync
 from jfed.algorithms.fedavg import fedavg, fedavgm, fedsgd
 from jfed.algorithms.fedbuff import fedbuff
@@ -118,6 +119,7 @@ __all__ = [
     "dasha",
     "diana",
     "ditto",
+    "eager",
     "ef21",
     "ef21_p",
     "fed_ga",

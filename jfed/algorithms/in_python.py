@@ -9,6 +9,8 @@ the manual has examples.
 """
 
 import contextlib
+import dataclasses
+import functools
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -28,6 +30,9 @@ from jfed.algorithms._builder import _first_keys
 from jfed.algorithms._builder._returned import like_before
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._clients import Clients
+from jfed.algorithms._python._eager import own_tests, summed
+from jfed.algorithms._python._eager.client import Client
+from jfed.algorithms._python._eager.exchange import EagerClients
 from jfed.algorithms._python._method import Method, seed_of
 from jfed.algorithms._python._remote import Remote
 from jfed.algorithms._python._reply import Reply
@@ -38,6 +43,7 @@ from jfed.core import Algorithm, ClientWork, Cohort, Tree
 __all__ = ["PythonServer", "PythonState", "Reply", "in_python"]
 
 _OPTIONS = "client_map", "num_clients", "uplink", "aggregator"
+_OF_FEDERATED = "uplink", "aggregator", *summed.OPTIONS
 _WATCHED = 3  # rounds of a method in which jfed looks for state that is kept elsewhere
 _REFUSED = {
     "summed_as": "it needs the sum of messages, and this round sees each of them",
@@ -84,6 +90,8 @@ def in_python(
     personal: Callable[[Any, Any, Any, int], Tree] | None = None,
     state_dicts: bool = False,
     exchanges: int | None = None,
+    client: Callable | None = None,
+    test: Callable | bool | None = None,
     **options: Any,
 ) -> Algorithm:
     """Builds a federated method from a round in plain Python.
@@ -114,6 +122,9 @@ def in_python(
       exchanges: how often in a round a client may train or send a message through the uplink; more is refused. A
         comparison calibrates local DP and DP-SGD for so many, by default for one, and then counts training that is
         longer than the work's as several.
+      client: a client in plain Python, which `server.train_clients` then calls in place of the work; `eager` describes
+        it. The context may be any value. `personal` gets that client's state as the `memory`.
+      test: lets such clients test themselves, as in `eager`.
       **options: `client_map`, `uplink`, `aggregator` and `num_clients`, as in `federated`. An attack within the
         aggregator changes the replies; its rule takes the place of `server.mean`.
 
@@ -138,14 +149,52 @@ def in_python(
         raise ValueError(
             f"{name}(round={type(round).__name__}): give the function first, as in in_python(round, work)."
         )
-    _validate.parts(name, work=work, **({} if model is None else {"model": model}))
     _validate.flags(name, state_dicts=state_dicts)
     if exchanges is not None:
         _validate.at_least_one(name, "exchanges", exchanges, "it counts those of a client in a round")
-    options = {option: x for option, x in options.items() if x is not None}
-    _check(name, {"state": state, "memory": memory, "personal": personal}, options)
-    functions = {"round": round, "state": state, "memory": memory, "personal": personal}
+    functions = {"round": round, "state": state, "memory": memory, "personal": personal, "client": client}
+    return with_server(name, functions, work, model, options, test=test, state_dicts=state_dicts, exchanges=exchanges)
+
+
+def with_server(
+    name: str,
+    functions: dict[str, Any],
+    work: ClientWork,
+    model: Any,
+    options: dict[str, Any],
+    *,
+    test: Callable | bool | None,
+    state_dicts: bool = False,
+    exchanges: int | None = None,
+    averages: bool = False,
+) -> Algorithm:
+    """Makes the method of `in_python` or of `eager`.
+
+    Args:
+      name: of the method.
+      functions: "round", "state", "memory", "personal" and "client".
+      work: as in `in_python`.
+      model: likewise.
+      options: likewise.
+      test: likewise.
+      state_dicts: likewise.
+      exchanges: likewise.
+      averages: whether the round is that of `eager`, which reads no message, and so can have a summation.
+
+    Returns:
+      The method.
+    """
+    round, state, memory, personal, client = functions.values()
+    _validate.parts(name, work=work, **({} if model is None else {"model": model}))
+    given = {option: x for option, x in options.items() if x is not None}
+    is_summed = averages and bool(given.keys() & summed.OPTIONS)
+    options = {option: x for option, x in given.items() if not is_summed or option not in _OF_FEDERATED}
+    _check(name, functions, options)
+    _check_client(name, functions, work, options, test)
+    eager_client = None if client is None else Client(name, client, model, test)
+    state_dicts |= averages and eager_client is not None and eager_client.is_torch
     method = Method(name, work, model, functions, {"client_map": by_default()} | options, state_dicts, exchanges)
+    method.client, method.summed = eager_client, summed.Summed(name, work, given) if is_summed else None
     if (nodes := _marks.of(options.get("client_map")).nodes) is not None:
         made = _declaration.Made(work, options.get("uplink"), None, remote=Remote(method, functions))
         method.nodes = nodes._replace(made=made)
@@ -158,7 +207,7 @@ def in_python(
             round=jnp.zeros((), jnp.int32),
             seed=jax.random.bits(_first_keys.key_of(params, _first_keys.STATE), dtype=jnp.uint32),
             first=() if memory is None else params,
-            aggregator=method.aggregator.first_state(params),
+            aggregator=method.summed.init(params) if is_summed else method.aggregator.first_state(params),
             at_server=Snapshot(None),
             at_clients=Snapshot({}),
         )
@@ -171,12 +220,15 @@ def in_python(
         return method.personal_model(now, int(i))
 
     algorithm = Algorithm(init_fn, round_fn, lambda now: now.params, None if personal is None else personal_fn)
-    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=False)
-    parts = _declaration.Parts(work, options.get("aggregator"))
-    untraced = round, state, memory, personal, work, model, state_dicts, options.get("uplink"), parts.aggregator
+    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=averages and "aggregator" not in given)
+    parts = _declaration.Parts(work, *(given.get(option) for option in _declaration.Parts._fields[1:]))
+    untraced = round, state, memory, personal, work, model, state_dicts, given.get("uplink"), parts.aggregator
+    untraced += () if client is None else (client, test, parts.summed_as, parts.normalise_by, parts.server)
     declaration = _declaration.Declaration(
         name, sent, parts=parts, in_python=True, untraced=untraced, exchanges=exchanges, nodes=method.nodes
     )
+    tests_itself = functools.partial(own_tests.of_clients, method) if test else None
+    declaration = dataclasses.replace(declaration, is_eager=client is not None, tests_itself=tests_itself)
     return _declaration.marked(algorithm, declaration)
 
 
@@ -190,7 +242,8 @@ def _round(
     if _processes.count() > 1:
         raise ValueError(f"{where}: its round is Python, and runs in one process. Give each process runs of its own.")
     key, number, seed = _keys.portable(key), int(before.round), int(before.seed)
-    clients = Clients(method, before.params, before.first, before.at_clients.value, cohort, key, number)
+    kind = Clients if method.client is None else EagerClients
+    clients = kind(method, before.params, before.first, before.at_clients.value, cohort, key, number)
     server = PythonServer(method, clients, before.params, before.aggregator, key, number)
     state, had_torch = method.state_of(before.at_server, before.params, seed), "torch" in sys.modules
     method.rounds += 1
@@ -245,6 +298,32 @@ def _check(where: str, functions: dict[str, Any], options: dict[str, Any]) -> No
         is_for_clients = _validate.takes(PythonServer.train_clients, name)
         fix = "Give it to server.train_clients." if is_for_clients else "Leave it out."
         raise TypeError(f"{where}() got an unexpected keyword argument {name!r}. {fix}")
+
+
+def _check_client(
+    where: str, functions: dict[str, Any], work: ClientWork, options: dict[str, Any], test: Callable | bool | None
+) -> None:
+    """Refuses what needs a traced client."""
+    if functions["client"] is None:
+        if test:
+            raise ValueError(
+                f"{where}(test=...): it is for a client in Python. Give that as `client`, or leave it out."
+            )
+        return
+    if work.by_example:
+        raise ValueError(
+            f"{where}(work): DP-SGD clips the gradient of each example, which a client in Python does not show. Take "
+            "user-level DP, such as privacy=central:8 or local:8."
+        )
+    if (attack := _marks.of(work.finish).poisons) is not None and attack.in_training:
+        raise ValueError(
+            f"{where}(work): its attack changes the {attack.in_training} of local training, which a client in Python "
+            "does not show. Take an attack on the data or on the update."
+        )
+    if functions["memory"] is not None:
+        raise ValueError(f"{where}(memory=...): a client in Python has its argument `state` instead. Leave it out.")
+    if _marks.of(options.get("client_map")).nodes is not None:
+        raise ValueError(f"{where}(client_map=deploy.over(...)): nodes run compiled clients. Simulate this method.")
 
 
 def _check_after(method: Method, server: PythonServer, *, has_imported_torch: bool) -> None:

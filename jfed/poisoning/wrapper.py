@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate, tree
+from jfed import _marks, _origins, _validate, tree
 from jfed._training import _keys
 from jfed.aggregate._rows import malicious_among
 from jfed.core import ClientWork, Cohort, Shared, Tampering, Tree
@@ -194,6 +194,7 @@ def malicious(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
         assert work.remake is not None
         return malicious(work.remake(change), is_malicious, attack)
 
+    _marks.add(finish_fn, poisons=_OnHost(role, attack, _marks.of(work.finish).poisons))
     whole, remake = None if work.whole is None else whole_fn, None if work.remake is None else remake_fn
     return work._replace(start=start_fn, step=step_fn, finish=finish_fn, whole=whole, remake=remake)
 
@@ -211,6 +212,42 @@ def attacker_before_training(work: ClientWork, shared: Shared, client: Cohort) -
     """
     role = _Role(work, Attack(), shared, client, is_malicious=jnp.array(True), context=())
     return role.attacker(role._key(_IN_LEARNING))
+
+
+class _OnHost:
+    """What an attack does to a client in plain Python, which has examples and returns weights.
+
+    Attributes:
+      in_training: what else it would change; "" for nothing.
+    """
+
+    def __init__(self, role: Callable[..., "_Role"], attack: Attack, inner: "_OnHost | None"):
+        """`inner` is that of a `malicious` within this one."""
+        self._role, self._attack, self._inner = role, attack, inner
+        changed = [name for name, x in {"gradients": attack.gradient, "steps": attack.steps}.items() if x is not None]
+        self.in_training: str = changed[0] if changed else "" if inner is None else inner.in_training
+        self.is_malicious, self.examples, self.weights = map(
+            jax.jit, (self._is_malicious, self._examples, self._weights)
+        )
+
+    def _is_malicious(self, shared: Shared, client: Cohort) -> jax.Array:
+        is_inner = self._inner is not None and self._inner.is_malicious(shared, client)
+        return self._role(shared, client).is_malicious | is_inner
+
+    def _examples(self, shared: Shared, client: Cohort, batch: Batch) -> Tree:
+        batch = self._begun(shared, client).tampered(jnp.int32(0), []).tampering.batch(batch)  # type: ignore[union-attr]
+        return batch.examples if self._inner is None else self._inner.examples(shared, client, batch)
+
+    def _weights(self, shared: Shared, client: Cohort, first: Tree, last: Tree) -> Tree:
+        last = last if self._inner is None else self._inner.weights(shared, client, first, last)
+        if self._attack.update is None:
+            return last
+        own = self._begun(shared._replace(params=first), client)
+        update = own._changed("update", jax.tree.map(jnp.subtract, first, last), own._key(_IN_UPDATE))
+        return jax.tree.map(jnp.subtract, first, update)
+
+    def _begun(self, shared: Shared, client: Cohort) -> "_Role":
+        return self._role(shared, client, self._role(shared, client).begin())
 
 
 class _WithContext(NamedTuple):

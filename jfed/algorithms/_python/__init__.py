@@ -9,6 +9,7 @@
     _limits        the exchanges that a guarantee of privacy allows
     _downlink      compressed changes
     _time          simulated time, and late replies
+    _eager         clients in plain Python
     _remote        tells nodes which exchange to run; `_references` names its functions, so that no code travels
 
 The method's `round` runs on the host and cannot be traced, as its declaration says. `run` then loops on the host, and a

@@ -39,17 +39,18 @@ class Slot(NamedTuple):
     weight: float
 
 
-class _Asked(NamedTuple):
+class Asked(NamedTuple):
     """A client, and what its program gets for it."""
 
     slot: Slot
     sent: Sent
     memory: Tree
-    program: Program
+    program: Any  # a `Program`, or what stands for one
     down: int  # the bytes that it is sent
     held: int  # those of its results, and of what only it is sent
     exact: Tree = None  # the params that were meant for it, if a downlink has sent it others
     seconds: float | None = None  # until its reply arrives, under a clock
+    model: int = 0  # the bytes of `down` that are those of the params
 
 
 class Clients:
@@ -61,7 +62,10 @@ class Clients:
       slots: the size of its cohort.
       reported: those that have sent a message so far.
       time: the simulated time, and the replies that are on their way.
+      has_further_arrays: whether a client in plain Python has sent any beside its weights.
     """
+
+    has_further_arrays = False
 
     def __init__(
         self, method: Method, params: Tree, first: Tree, stored: dict, cohort: Cohort, key: jax.Array, round: int
@@ -85,6 +89,7 @@ class Clients:
         self._up, self._down = collections.Counter[int](), collections.Counter[int]()
         self._sums: list[dict] = []
         self._answered: set[int] = set()  # nodes
+        self._of_sum: dict[str, Any] = {}
         if method.nodes is not None:
             method.nodes.session.begin_exchanges(round)
             method.nodes.made.remote.begin_round()
@@ -131,7 +136,7 @@ class Clients:
         with self._method.programs.of(call, lambda: _python_state.values(task), int(self._round)) as program_for:
             asked = self._all_asked(call, task, program_for, slots, sent)
             self._allowance.check_message(call, any(one.program.reveals_examples for one in asked))
-            asked = asked if delivery is None else [_delivered(one, delivery) for one in asked]
+            asked = asked if delivery is None else [by_downlink(one, delivery) for one in asked]
             return self._exchanged(call, task, self._on_time(asked, task, waiting), [callable(x) for x in sent])
 
     def _cost(self, task: Task, slot: Slot) -> int:
@@ -140,7 +145,7 @@ class Clients:
             return int(task.question is None or bool(task.compressed))
         return 0 if task.question is not None else max(-(-slot.steps // self._method.steps_of(slot.size)), 1)
 
-    def _exchanged(self, call: str, task: Task, asked: list[_Asked], is_own: list[bool]) -> list[Reply]:
+    def _exchanged(self, call: str, task: Task, asked: list[Asked], is_own: list[bool]) -> list[Reply]:
         groups = collections.defaultdict[tuple[Program, int], list[int]](list)
         for place, one in enumerate(asked):
             self._down[one.slot.id] += one.down if one.slot.size else 0
@@ -153,6 +158,16 @@ class Clients:
         self._turns.update({(task.question is None, one.slot.id) for one in asked})
         self._exchanges += 1
         return [replies[place] for place in sorted(replies)]
+
+    def summed(self, state: Tree, replies: list[Reply]) -> Tree:
+        """Lets the method's `Summed` combine some replies, and returns its next state."""
+        after, metrics = self._method.summed.round(
+            state._replace(params=self._params), self._cohort, replies, self._key
+        )
+        ids, up, *_ = jax.device_get(metrics["traffic"])
+        self._up.update({i: size - self._up[i] for i, size in zip(ids.tolist(), up.tolist(), strict=True) if size})
+        self._of_sum = {name: x for name, x in metrics.items() if name not in ("loss", "dropped", "steps", "traffic")}
+        return after
 
     def metrics(self) -> dict[str, Any]:
         """Those of `federated`, over all exchanges."""
@@ -167,6 +182,7 @@ class Clients:
             "steps": np.int32(self._steps),
             "traffic": Traffic(*traffic),
         }
+        metrics |= self._of_sum
         if self._method.nodes is not None:
             metrics["answered"] = np.isin(self._cohort.ids, sorted(self._answered))
         terms = [sums["terms"] for sums in self._sums if "terms" in sums]
@@ -175,10 +191,10 @@ class Clients:
 
     def _all_asked(
         self, call: str, task: Task, program_for: Callable, slots: list[Slot], parts: Sequence[Any]
-    ) -> list[_Asked]:
+    ) -> list[Asked]:
         """Stops as soon as the clients need too much memory, since what they are sent may be large too."""
         are_alike = self._method.memory is None and not any(map(callable, parts))
-        asked, needed, room = list[_Asked](), 0, _ROOM * _processes.memory()
+        asked, needed, room = list[Asked](), 0, _ROOM * _processes.memory()
         for slot in slots:
             one = asked[0]._replace(slot=slot) if asked and are_alike else self._asked(task, program_for, slot, parts)
             asked.append(one)
@@ -192,7 +208,7 @@ class Clients:
                 )
         return asked
 
-    def _asked(self, task: Task, program_for: Callable, slot: Slot, parts: Sequence[Any]) -> _Asked:
+    def _asked(self, task: Task, program_for: Callable, slot: Slot, parts: Sequence[Any]) -> Asked:
         method = self._method
         sent = Sent(*(part(slot.id) if callable(part) else part for part in parts))
         memory = method.memory_of(self._first, self.stored["memory"], slot.id)
@@ -200,9 +216,17 @@ class Clients:
         program = program_for((_arrays.shapes((sent, memory, self._cohort.examples)), self._allowance.is_private), make)
         program.task = task
         own = tree.nbytes(only(sent, list(map(callable, parts))))
-        return _Asked(slot, sent, memory, program, _bytes_of(sent), program.size + own)
+        return Asked(
+            slot,
+            sent,
+            memory,
+            program,
+            _bytes_of(sent),
+            program.size + own,
+            model=_bytes_of(sent._replace(context=None)),
+        )
 
-    def _turn(self, task: Task, asked: _Asked) -> int:
+    def _turn(self, task: Task, asked: Asked) -> int:
         """Counts a client's earlier exchanges of this kind in the round."""
         return self._turns[task.question is None, asked.slot.id]
 
@@ -212,7 +236,7 @@ class Clients:
         collusion: Any = _exchanges.COLLUSION.get()
         return Shared(None, self._cohort.examples, key, self._round, tampering=collusion)
 
-    def _on_time(self, asked: list[_Asked], task: Task, waiting: _exchanges.Waiting) -> list[_Asked]:
+    def _on_time(self, asked: list[Asked], task: Task, waiting: _exchanges.Waiting) -> list[Asked]:
         """Shows the exchange to the clock around the round. To that, a question is one pass over the examples."""
         clock = _exchanges.CLOCK.get()
         if clock is None or not asked:
@@ -241,7 +265,7 @@ class Clients:
         )
         return Cohort(*columns)._replace(drawn=self._cohort.drawn)
 
-    def _replies(self, call: str, task: Task, asked: list[_Asked], is_own: list[bool]) -> Iterator[Reply | None]:
+    def _replies(self, call: str, task: Task, asked: list[Asked], is_own: list[bool]) -> Iterator[Reply | None]:
         """Runs clients that share a program and a key; None stands for one that does not report."""
         program, sent = asked[0].program, asked[0].sent
         count = 1 if len(asked) == 1 else self._slots(asked[0].held)
@@ -280,7 +304,7 @@ class Clients:
                     shown = functools.partial(_shown, self._method.arrays, taken, reply._are_trained)
                     reply.message = _on_device.Unread(messages, slot, shown) if stays else taken(messages.row(slot))
                 if reply is not None and one.exact is not None:
-                    _from_exact(reply, one, places)
+                    from_exact(reply, one, places)
                 yield reply
 
     def _stays_on_device(self, task: Task, messages: Tree) -> bool:
@@ -297,7 +321,7 @@ class Clients:
         fitting = max(_AT_ONCE // max(nbytes, 1) // workers, 1) * workers
         return min(max(self.slots, workers), fitting)
 
-    def _reply(self, task: Task, asked: _Asked, result: Results, uplinks: dict, places: list) -> Reply | None:
+    def _reply(self, task: Task, asked: Asked, result: Results, uplinks: dict, places: list) -> Reply | None:
         """Books the result of one client; its reply has no message yet. `places` are as in `Program.trained`."""
         slot, trained = asked.slot, result.sums["trained"]
         if result.answered is not None and not result.answered:
@@ -331,13 +355,13 @@ class Clients:
         return Reply(slot.id, None, slot.size, slot.weight, steps, loss, has_noise, are_trained, starts, *when)
 
 
-def _delivered(asked: _Asked, delivery: Delivery) -> _Asked:
+def by_downlink(asked: Asked, delivery: Delivery) -> Asked:
     """A client that gets its params by the downlink."""
-    down = delivery.bytes_to(asked.slot.id) + _bytes_of(asked.sent._replace(params=None))
+    down = delivery.bytes_to(asked.slot.id) + asked.down - asked.model
     return asked._replace(down=down, exact=delivery.exact(asked.slot.id))
 
 
-def _from_exact(reply: Reply, asked: _Asked, places: list) -> None:
+def from_exact(reply: Reply, asked: Asked, places: list) -> None:
     """Applies a client's changes to the model that the server has, and not to the one that the downlink has made."""
     known, exact = jax.tree.leaves(asked.sent.params), jax.tree.leaves(asked.exact)
     leaves, structure = jax.tree.flatten(reply.message)

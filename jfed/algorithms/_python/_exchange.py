@@ -41,6 +41,7 @@ class Task(NamedTuple):
     optimizer: optax.GradientTransformation | None  # in place of the work's
     question: Callable | None  # `(got, client) -> message`, in place of training
     compressed: bool | tuple[str, ...]
+    is_eager: bool = False  # whether the context is the result of a client in plain Python
 
 
 class Sent(NamedTuple):
@@ -108,15 +109,18 @@ class Program:
         """
         by_example = self.task.at_client.work.by_example
 
-        def exchanged(examples: Tree, memory: Tree, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
+        def exchanged(own: dict, memory: Tree, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
             side, state = self._side(), {"uplink": self.first_uplink, "memory": memory}
-            shared, clients = shared._replace(examples=examples), _stacked(client._replace(state=state))
+            shared, clients = shared._replace(**own), _stacked(client._replace(state=state))
             kept, _ = mapped(side, sending(side, Stacked()), lanes(1), shared, clients)
             return kept["message"], kept["remembered"]["memory"] if by_example else ()
 
-        private = shared.examples, client.state
+        own = {name: getattr(shared, name) for name in ("examples", "extra")[: 1 + self.task.is_eager]}
+        private = own, client.state
         with _influence.labelling():
-            traced = jax.make_jaxpr(exchanged)(*private, shared._replace(examples=None), client._replace(state=()))
+            traced = jax.make_jaxpr(exchanged)(
+                *private, shared._replace(**dict.fromkeys(own)), client._replace(state=())
+            )
         examples, memory = (len(jax.tree.leaves(part)) for part in private)
         flags = [True] * examples + [not by_example] * memory + [False] * (len(traced.jaxpr.invars) - examples - memory)
         return any(_dependence.dependent(traced.jaxpr, flags, _influence.private_labels(traced.jaxpr, noise)))

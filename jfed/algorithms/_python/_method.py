@@ -18,7 +18,7 @@ from jfed.algorithms._python._on_device import GlobalModel
 from jfed.algorithms._python._programs import Programs
 from jfed.core import ClientWork, Tree
 
-SENT_MODEL = "sent model"
+SENT_MODEL, STATES = "sent model", "states of clients"  # among what a `PythonState` has at clients
 
 
 class Method:
@@ -35,6 +35,8 @@ class Method:
       rounds: how many it has begun, in all its runs.
       global_model: moves the model between host and device.
       nodes: those of its client map, if that sends the work to other machines.
+      client: calls its clients, if they are plain Python.
+      summed: combines their results, if `federated` does.
     """
 
     def __init__(
@@ -47,7 +49,7 @@ class Method:
         state_dicts: bool,
         exchanges: int | None = None,
     ):
-        """`functions` are "round", "state", "memory" and "personal"."""
+        """`functions` are "round", "state", "memory", "personal" and "client"."""
         self.where, self.work, self.model, self.options = where, work, model, options
         self._functions, self.memory = functions, functions["memory"]
         self.arrays, self.programs = Arrays(where, model, state_dicts), Programs(where)
@@ -55,6 +57,8 @@ class Method:
         self.state_dicts, self.exchanges = state_dicts, exchanges
         self.rounds, self.global_model = 0, GlobalModel()
         self.nodes: _marks.Nodes | None = None
+        self.client: Any = None
+        self.summed: Any = None
         self.steps_of = functools.cache(functools.partial(_steps_of, where, work))
         self._known: dict[int, _snapshots.Known] = {}  # by the seed of the present run
         self._read: tuple[_snapshots.Snapshot, Any] | None = None
@@ -111,6 +115,7 @@ class Method:
             return at_clients[SENT_MODEL]
         own = self.memory_of(now.first, at_clients.get("memory", {}), i)
         params, own = (self.arrays.shown(copied(x)) for x in (now.params, own))
+        own = own if self.client is None else self.client.state_in(at_clients.get(STATES, {}).get(i))
         state = self.state_to_read(now.at_server, now.params, int(now.seed))
         return self.arrays.taken(self.arrays.joined(personal(params, state, own, i)), "the personal model")
 

@@ -35,19 +35,27 @@ class Reply:
     _starts: list[np.ndarray | None] = dataclasses.field(repr=False)  # what was sent in place of these
     round: int = 0
     seconds: float | None = None
+    _metrics: dict[str, float] | None = dataclasses.field(default=None, repr=False)
 
     @property
     def loss(self) -> float:
         """The mean over its local steps; NaN without any."""
-        if self._has_noise and _exchanges.LIMITS.get() is not None:
-            raise ValueError(
-                "reply.loss: the noise of differential privacy does not cover it. Let the round read only the "
-                "messages, or give the method privacy=none."
-            )
-        if self._has_noise:
-            what = "reply.loss: the noise of differential privacy does not cover it, so no epsilon holds for its use"
-            messages.warn(messages.NoPrivacyGuarantee, what, "Let the round read only the messages")
+        self._check_covered("loss")
         return self._loss
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The numbers that a client in plain Python has returned beside its message."""
+        self._check_covered("metrics")
+        return self._metrics or {}
+
+    def _check_covered(self, name: str) -> None:
+        what = f"reply.{name}: the noise of differential privacy does not cover it"
+        if self._has_noise and _exchanges.LIMITS.get() is not None:
+            raise ValueError(f"{what}. Let the round read only the messages, or give the method privacy=none.")
+        if self._has_noise:
+            what += ", so no epsilon holds for its use"
+            messages.warn(messages.NoPrivacyGuarantee, what, "Let the round read only the messages")
 
     def __getattribute__(self, name: str) -> Any:
         # A message comes to the host when it is read, also with all attributes, as for a copy or a stored state.

@@ -137,7 +137,10 @@ class PythonServer(Server):
           not finite is left out, and counted under `"dropped"`.
         """
         method, call = self._python, call_of("train_clients", begin, loss, gradient_term, after_step, up)
-        if params is None and begin is None:
+        if method.client is not None:
+            traced = {"begin": begin, "loss": loss, "gradient_term": gradient_term, "after_step": after_step, "up": up}
+            _check_eager(method.where, traced | {"trains": trains, "optimizer": optimizer, "path_length": path_length})
+        elif params is None and begin is None:
             raise ValueError(f"{method.where}: {call} sends no model. Give one, or a `begin` that returns one.")
         if path_length and after_step is not None:
             raise ValueError(f"{method.where}: in {call}, `after_step` may change the steps. Leave out path_length.")
@@ -254,11 +257,28 @@ class PythonServer(Server):
         self._aggregations += 1
         return self._shown(mean, replies[0])
 
+    def _averaged(self, params: Any, replies: list[Reply]) -> Any:
+        """The next model of `eager`, in which the mean of the weights that clients return replaces these."""
+        if self._python.summed is not None:
+            for reply in replies:
+                reply.message = self._python.arrays.taken(reply.message, "a message")
+            after = self._clients.summed(self._aggregated, replies)
+            self._aggregated = after._replace(params=())
+            return after.params
+        if self._clients.has_further_arrays:
+            raise ValueError(
+                f"{self._python.where}: a client returns further arrays, which its server would ignore. Write the "
+                "server with in_python(round, ..., client=), or return numbers to log as its metrics."
+            )
+        mean = self.mean(replies)
+        return params | mean if isinstance(params, dict) and isinstance(mean, dict) else mean
+
     def _exchange(
         self, call: str, task: Task, slots: list[Slot], params: Any, context: Any, waiting: _exchanges.Waiting
     ) -> list[Reply]:
         aggregator, reported = self._python.aggregator, set(self._clients.reported)
-        sent = [self._sent(params, "params"), self._sent(context, "context")]
+        is_any_value = self._python.client is not None and task.question is None
+        sent = [self._sent(params, "params"), context if is_any_value else self._sent(context, "context")]
         replies = self._clients.exchange(call, task, slots, sent, waiting)
         if aggregator.has_attack and task.compressed and replies:
             rows = [_aggregation.Row(reply.id, reply.weight, reply.message, reply._starts) for reply in replies]
@@ -342,6 +362,14 @@ class _Training:
             return _server_training.trained(method.where, method.work, method.model, *given)
 
         self.run = _cores.jit_round(train)
+
+
+def _check_eager(where: str, given: dict[str, Any]) -> None:
+    if names := [name for name, x in given.items() if x is not None and x is not False]:
+        raise ValueError(
+            f"{where}: server.train_clients gets `{names[0]}`, which is for a compiled client, and this method has one "
+            "in Python. Do that within the client, and send what it needs as the context."
+        )
 
 
 def _entries(compressed: bool | Sequence[str]) -> bool | tuple[str, ...]:

@@ -146,11 +146,12 @@ def _check_options(cell: Cell) -> None:
 
 
 def _is_in_python(cell: Cell) -> bool:
-    """Whether the round of a method of the user's is Python."""
+    """Whether the round of a method of the user's is Python, and sees each message."""
     if _by_name.is_of_jfed(cell.method) or "summed_as" in _by_name.required(cell.method):
         return False
     plain = dataclasses.replace(cell.first(), private=None, system=System())
-    return _declaration.of(plain.made().algorithm).in_python
+    declaration = _declaration.of(plain.made().algorithm)
+    return declaration.in_python and not any(message.summed for message in declaration.messages)
 
 
 def _check_program(cell: Cell, population: Population) -> str:

@@ -16,6 +16,7 @@ import numpy as np
 
 from jfed import algorithms, clients, declare, tree
 from jfed._programs import _fixed
+from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._workloads.clients import Clients, examples_of, length
@@ -82,6 +83,8 @@ def of_metrics(
     Returns:
       The evaluation. A mean over clients' own examples is all their totals over all their counts.
     """
+    if (tests_itself := _declaration.of(algorithm).tests_itself) is not None:
+        return _by_clients_themselves(tests_itself)
     metrics, tested = values["metrics"], _tested(algorithm, declared, values, who)
     adapting = _by_name.call(declared.adapt, values) if declared.adapt and tested == "adapted" else None
 
@@ -174,6 +177,17 @@ def of_metrics(
         return evaluate_fn
 
     return Evaluation(tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None)
+
+
+def _by_clients_themselves(by_client: Callable) -> Evaluation:
+    """The evaluation by clients in plain Python; each counts by its test examples."""
+
+    def means(state: Tree, examples: Tree, population: Population) -> Means:
+        sizes = np.asarray(examples.size if isinstance(examples, Population) else population.size > 0)
+        each = by_client(state, examples, population)
+        return {name: np.average(x[sizes > 0], weights=sizes[sizes > 0]) for name, x in each.items()}
+
+    return Evaluation("function", means, by_client)
 
 
 _ONE_AT_A_TIME = clients.lanes(1)  # a batch of 256 test examples fills a device

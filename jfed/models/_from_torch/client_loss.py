@@ -237,14 +237,14 @@ class Losses:
 
     def _signature(self, request: methods.Request) -> tuple[_Signature, dict[_Copy, Tree], list[jax.Array]]:
         """Also returns the parameters of each copy of the module, and the other arrays in their order."""
-        trained, sent, context, others, extras = request.args
+        trained, sent, context, _, extras = request.args
         is_model = self.converted.is_params
         if not any(map(is_model, jax.tree.leaves(trained, is_model))):
             raise ValueError(
                 "torch_loss: the trained parameters hold no whole model of the module. Train {'model': params, 'own': "
                 "yours}, and choose what moves by `trains`."
             )
-        examples = jax.tree.map(self.converted.in_own_layout, others) | {"x": self.converted.inputs_in(request.x)}
+        examples = self.converted.examples_in(request)
         parts = trained, next(filter(is_model, sent), None), context, examples, extras
         with_paths, structure = jax.tree.flatten_with_path(parts, is_model)
         models: dict[_Copy, Tree] = {}

@@ -130,6 +130,8 @@ class Converted:
         losses = _cpu.without_slow_ways(client_loss.Losses(self))
 
         def call_fn(params: Tree, request: methods.Request, key: jax.Array | None, real: jax.Array | None) -> Tree:
+            if request.function is methods.own_examples:
+                return self.examples_in(request)
             if request.function is not None:
                 return losses(request, key, real)
             return self._measured(answer, params, request, key, real)
@@ -396,6 +398,11 @@ class Converted:
     def in_own_layout(self, x: Any) -> Any:
         """An argument besides the inputs, with its channels where the module has them."""
         return jnp.moveaxis(x, -1, 1) if labels.is_array(x) and self.has_channels_last(x) else x
+
+    def examples_in(self, request: methods.Request) -> dict[str, Tree]:
+        """The examples in the request of a client's loss, as the module takes them."""
+        _, _, _, others, _ = request.args
+        return jax.tree.map(self.in_own_layout, others) | {"x": self.inputs_in(request.x)}
 
     def inputs_in(self, x: Tree) -> Tree:
         """The inputs of the model as the module takes them."""

@@ -23,6 +23,10 @@ class Request(NamedTuple):
     function: Callable | None = None  # a client's loss in PyTorch, in place of a method
 
 
+def own_examples() -> None:
+    """As the `function` of a request, asks for the examples as a client's loss in PyTorch would get them."""
+
+
 class Missing(BaseException):
     """Such a loss has read something of its batch that the request lacks. No handler of errors may catch it."""
 

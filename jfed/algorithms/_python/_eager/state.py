@@ -1,0 +1,214 @@
+"""Stores what a client in plain Python keeps from round to round, without pickle.
+
+Beside all that a `Snapshot` holds, it takes the objects of PyTorch, scikit-learn and the user apart into their
+attributes, and makes them again without calling their code. What a client is given anew in each round, and whatever
+else its constructor has made that cannot be stored, is named by its *path* among these.
+"""
+
+import collections
+import inspect
+import json
+import random
+import types
+from collections.abc import Iterator, Mapping, Set
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import _torch
+from jfed._storage import _snapshots
+from jfed._user_code import _variables
+
+Stored = tuple[str, list[Any]]
+"""An outline as JSON, and its arrays."""
+
+_LIBRARIES = "torch", "torchvision", "timm", "sklearn", "argparse"
+_PLAIN = str | bytes | int | float | np.ndarray | np.generic | jax.Array | None
+
+
+class Surroundings:
+    """What exists anew in each call of a client, before it gets its state.
+
+    Attributes:
+      values: those that are not stored, by their paths.
+      classes: the user's, which no module need have.
+    """
+
+    def __init__(self, roots: Mapping[str, Any], shared: Set[int], classes: list[type]):
+        """Takes the client's arguments and attributes, and the ids of the objects that it shares with others."""
+        self._shared = shared
+        reached = list(self._walked(roots))
+        self.values = {path: x for path, x in reached if id(x) in shared or not _is_storable(x)}
+        self.classes = [*classes, *{type(x) for _, x in reached if _variables.is_users(type(x))}]
+
+    def stored(self, state: Mapping[str, Any]) -> Stored:
+        """Takes a state apart; raises `NotStorable` with the path of what it cannot store."""
+        encoder = _Encoder(self)
+        outline = [[encoder.node(name, ""), encoder.node(x, f"`{name}`")] for name, x in state.items()]
+        return json.dumps(outline), [x if isinstance(x, jax.Array) else np.array(x) for x in encoder.arrays]
+
+    def restored(self, stored: Stored) -> dict[str, Any]:
+        """Undoes `stored`; None stands for what these surroundings lack."""
+        outline, arrays = stored
+        decoder = _Decoder(self, arrays)
+        return {decoder.value(name): decoder.value(node) for name, node in json.loads(outline)}
+
+    def _walked(self, roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        waiting, seen = collections.deque(roots.items()), dict[int, Any]()
+        while waiting:
+            path, value = waiting.popleft()
+            if isinstance(value, _PLAIN) and id(value) not in self._shared or id(value) in seen:
+                continue
+            seen[id(value)] = value
+            yield path, value
+            if id(value) not in self._shared:
+                waiting.extend((f"{path}.{name}", x) for name, x in _parts(value))
+
+
+class _Encoder(_snapshots.Encoder):
+    def __init__(self, surroundings: Surroundings):
+        super().__init__(_snapshots.Known([], surroundings.classes), adds_objects=False)
+        self._paths = {id(x): path for path, x in surroundings.values.items()}
+
+    def _of_object(self, value: Any, path: str) -> list | None:
+        if id(value) in self._paths:
+            return ["given", self._paths[id(value)]]
+        if _torch.is_a(value, "Tensor"):
+            is_parameter, is_trained = _torch.is_a(value, "nn.Parameter"), value.requires_grad and value.is_leaf
+            return ["of torch", self._of_array(value), str(value.device), is_parameter, is_trained]
+        if _torch.is_a(value, "device") or _torch.is_a(value, "dtype") or _torch.is_a(value, "Size"):
+            return [type(value).__name__, list(value) if isinstance(value, tuple) else str(value)]
+        if (drawn := _of_generator(value)) is not None:
+            return ["generator", drawn[0], self.node(drawn[1], path)]
+        if _has_name(value):
+            return ["named", value.__module__, value.__name__ if inspect.isbuiltin(value) else value.__qualname__]
+        if type(value) in (dict, collections.defaultdict) and any(_torch.is_a(key, "Tensor") for key in value):
+            return ["by parameter", self._pairs(value, path)]  # the state of an optimizer
+        if _is_open(value):
+            kind = type(value)
+            if _snapshots.class_named(kind.__module__, kind.__qualname__, self._classes) is not kind:
+                raise _snapshots.NotStorable(f"{path} is a {kind.__name__}, whose class is defined within the client")
+            return ["instance", self._fields(_attributes(value), path), kind.__module__, kind.__qualname__]
+        return None
+
+
+class _Decoder(_snapshots.Decoder):
+    def __init__(self, surroundings: Surroundings, arrays: list[Any]):
+        super().__init__(arrays, _snapshots.Known([], surroundings.classes))
+        self._surroundings = surroundings
+
+    def _made(self, node: list) -> Any:
+        match node:
+            case ["given", path]:
+                return self._surroundings.values.get(path)
+            case ["of torch", array, device, is_parameter, is_trained]:
+                tensor = super()._made(array).to(_available(device))
+                return (
+                    _torch.package().nn.Parameter(tensor, is_trained)
+                    if is_parameter
+                    else tensor.requires_grad_(is_trained)
+                )
+            case ["device", name]:
+                return _torch.package().device(name)
+            case ["dtype", name]:
+                return getattr(_torch.package(), name.removeprefix("torch."))
+            case ["Size", lengths]:
+                return _torch.package().Size(lengths)
+            case ["generator", kind, state]:
+                return _generator(kind, self.value(state))
+            case ["named", module, name]:
+                return self._found(module, name)
+            case ["by parameter", pairs]:
+                return collections.defaultdict(dict, self._dict(pairs))
+            case ["instance", fields, module, name]:
+                instance = object.__new__(self._found(module, name))
+                vars(instance).update(self._dict(fields))
+                return instance
+        return super()._made(node)
+
+    def _found(self, module: str, name: str) -> Any:
+        found = _snapshots.class_named(module, name, self._surroundings.classes)
+        if found is None or not _is_of_known_code(found):
+            raise ValueError(
+                f"A client's stored state holds a {module}.{name}, which is not loaded. Import or define it at the top "
+                "of the method's file, as it was when the run began."
+            )
+        return found
+
+
+def _parts(value: Any) -> list[tuple[Any, Any]]:
+    """What a container or an open object holds, by names that are the same in each call."""
+    if isinstance(value, Mapping):
+        return [(key if isinstance(key, str | int) else place, x) for place, (key, x) in enumerate(value.items())]
+    if isinstance(value, list | tuple):
+        return list(enumerate(value))
+    return list(_attributes(value).items()) if _is_open(value) else []
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    """A scheduler puts a counting wrapper in place of its optimizer's `step`, which only serves a warning."""
+    is_optimizer = _torch.is_a(value, "optim.Optimizer")
+    return {name: x for name, x in vars(value).items() if not (is_optimizer and name == "step")}
+
+
+def _is_storable(value: Any) -> bool:
+    """Whether a value has an outline of its own; its parts may not."""
+    is_container = type(value) in (list, tuple, set, dict, collections.OrderedDict, collections.defaultdict)
+    is_container |= isinstance(value, tuple | collections.deque | collections.Counter | types.SimpleNamespace)
+    is_of_torch = any(_torch.is_a(value, name) for name in ("Tensor", "device", "dtype"))
+    return is_container or is_of_torch or _has_name(value) or _is_open(value) or _of_generator(value) is not None
+
+
+def _is_open(value: Any) -> bool:
+    """Whether all that an object is lies in its attributes."""
+    kind = type(value)
+    is_python = kind.__new__ is object.__new__ and hasattr(value, "__dict__") and not hasattr(kind, "__slots__")
+    is_python |= _torch.is_a(value, "utils.data.DataLoader") or _torch.is_a(value, "utils.data.Sampler")
+    return is_python and _is_of_known_code(kind)
+
+
+def _has_name(value: Any) -> bool:
+    """Whether a value is a function or a class that its module has under its name."""
+    if not (inspect.isfunction(value) or inspect.isbuiltin(value) or isinstance(value, type)) or not value.__module__:
+        return False
+    name = value.__name__ if inspect.isbuiltin(value) else value.__qualname__
+    return _is_of_known_code(value) and _snapshots.class_named(value.__module__, name, []) is value
+
+
+def _is_of_known_code(value: Any) -> bool:
+    return str(value.__module__).partition(".")[0] in _LIBRARIES or _variables.is_users(value)
+
+
+def _of_generator(value: Any) -> tuple[str, Any] | None:
+    """The kind and the state of a generator of random numbers."""
+    if isinstance(value, np.random.Generator):
+        return "numpy", value.bit_generator.state
+    if isinstance(value, np.random.RandomState):
+        return "legacy", value.get_state(legacy=False)
+    if type(value) is random.Random:
+        return "python", value.getstate()
+    if _torch.is_a(value, "Generator") and value.device.type == "cpu":
+        return "torch", value.get_state().numpy()
+    return None
+
+
+def _generator(kind: str, state: Any) -> Any:
+    if kind == "python":
+        generator: Any = random.Random()
+        generator.setstate(state)
+        return generator
+    if kind == "torch":
+        return _torch.package().Generator().set_state(_torch.tensor(state))
+    bits = {x.__name__: x for x in np.random.BitGenerator.__subclasses__()}[state["bit_generator"]]()
+    generator = np.random.Generator(bits) if kind == "numpy" else np.random.RandomState(bits)
+    if kind == "numpy":
+        bits.state = state
+    else:
+        generator.set_state(state)
+    return generator
+
+
+def _available(device: str) -> str:
+    """A run that began on a GPU may go on without one."""
+    return "cpu" if device.startswith("cuda") and not _torch.package().cuda.is_available() else device
