@@ -79,6 +79,7 @@ def stated_options() -> dict[Callable, list[str]]:
         experiment.replay: [*(name for name in of_compare if name in of_replay), ANY_NAME],
         algorithms.build: keywords(algorithms.federated, 1),
         algorithms.in_python: list(sys.modules["jfed.algorithms.in_python"]._OPTIONS),
+        algorithms.eager: [*sys.modules["jfed.algorithms.in_python"]._OPTIONS, "summed_as", "normalise_by", "server"],
         decentralised.with_options: sorted(decentralised._OPTIONS),
         deploy.here: [name for name in keywords(deploy.Node, 3) if name != "client"],
         data.read_words: list(Format._fields),

@@ -43,9 +43,9 @@ import optax
 __all__ = [
     "Client", "Clusters", "DownlinkState", "FederatedState", "Forward", "Kind", "PythonServer", "PythonState", "Reply",
     "Server", "Share", "SplitFedState", "Stack", "adiana", "afl", "apfl", "build", "calibrate_head", "ccvr",
-    "centralised", "cfl", "compressed_downlink", "compressed_gd", "dasha", "diana", "ditto", "ef21", "ef21_p", "fed_ga",
-    "fedacg", "fedadagrad", "fedadam", "fedala", "fedamp", "fedasync", "fedavg", "fedavgm", "fedbabu", "fedbn",
-    "fedbuff", "fedcm", "feddc", "feddecorr", "feddf", "feddyn", "fedema", "federated", "fedewc", "fedex_lora",
+    "centralised", "cfl", "compressed_downlink", "compressed_gd", "dasha", "diana", "ditto", "eager", "ef21", "ef21_p",
+    "fed_ga", "fedacg", "fedadagrad", "fedadam", "fedala", "fedamp", "fedasync", "fedavg", "fedavgm", "fedbabu",
+    "fedbn", "fedbuff", "fedcm", "feddc", "feddecorr", "feddf", "feddyn", "fedema", "federated", "fedewc", "fedex_lora",
     "fedexp", "fedgcn", "fedgen", "fedgh", "fedgta", "fedit", "fedkseed", "fedlc", "fedlwf", "fedmatch", "fedmd",
     "fednova", "fedntd", "fedosd", "fedpac", "fedper", "fedproto", "fedprox", "fedpub", "fedrep", "fedreplay", "fedrod",
     "fedrolex", "fedrs", "fedsam", "fedsgd", "fedspeed", "fedsr", "fedu", "fedvarp", "fedyogi", "fetchsgd", "ffa_lora",
@@ -158,6 +158,13 @@ def ditto(
     work: ClientWork, *, strength: float, num_clients: int, server: Any = ..., uplink: Any = ..., aggregator: Any = ...,
     client_map: Any = ..., message: Any = ..., broadcast: Any = ..., decode: Any = ..., summed_as: Any = ...,
     normalise_by: Any = ..., nbytes: Any = ...,
+) -> Algorithm: ...
+
+def eager(
+    client: Callable, work: ClientWork, model: Any = None, *, context: Any = None, test: Callable | bool | None = None,
+    personal: Callable[[Any, Any, dict, int], Tree] | None = None, name: str = 'eager', client_map: Any = ...,
+    num_clients: Any = ..., uplink: Any = ..., aggregator: Any = ..., summed_as: Any = ..., normalise_by: Any = ...,
+    server: Any = ...,
 ) -> Algorithm: ...
 
 def ef21(
@@ -697,8 +704,8 @@ def in_python(
     round: Callable[[Any, Any, PythonServer], tuple], work: ClientWork, model: Any = None, *, name: str = 'in_python',
     state: Callable[..., Any] | None = None, memory: Callable[..., Tree] | None = None,
     personal: Callable[[Any, Any, Any, int], Tree] | None = None, state_dicts: bool = False,
-    exchanges: int | None = None, client_map: Any = ..., num_clients: Any = ..., uplink: Any = ...,
-    aggregator: Any = ...,
+    exchanges: int | None = None, client: Callable | None = None, test: Callable | bool | None = None,
+    client_map: Any = ..., num_clients: Any = ..., uplink: Any = ..., aggregator: Any = ...,
 ) -> Algorithm: ...
 
 def lg_fedavg(

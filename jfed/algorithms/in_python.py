@@ -222,7 +222,7 @@ def with_server(
     algorithm = Algorithm(init_fn, round_fn, lambda now: now.params, None if personal is None else personal_fn)
     sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=averages and "aggregator" not in given)
     parts = _declaration.Parts(work, *(given.get(option) for option in _declaration.Parts._fields[1:]))
-    untraced = round, state, memory, personal, work, model, state_dicts, given.get("uplink"), parts.aggregator
+    untraced: tuple = round, state, memory, personal, work, model, state_dicts, given.get("uplink"), parts.aggregator
     untraced += () if client is None else (client, test, parts.summed_as, parts.normalise_by, parts.server)
     declaration = _declaration.Declaration(
         name, sent, parts=parts, in_python=True, untraced=untraced, exchanges=exchanges, nodes=method.nodes
@@ -247,8 +247,10 @@ def _round(
     server = PythonServer(method, clients, before.params, before.aggregator, key, number)
     state, had_torch = method.state_of(before.at_server, before.params, seed), "torch" in sys.modules
     method.rounds += 1
-    is_watched = method.rounds <= _WATCHED
-    watched = _purity.round_in_python(where, round, state) if is_watched else contextlib.nullcontext()
+    watched = contextlib.ExitStack()
+    for argument, function in {"round": round, "client": method.client and method.client.function}.items():
+        if function is not None and method.rounds <= _WATCHED:
+            watched.enter_context(_purity.round_in_python(where, function, state, argument))
     try:
         with watched, _fixed.none(), _torch.generators_seeded(seed_of(server.key)):
             returned = round(method.arrays.shown(method.global_model.to_host(before.params)), state, server)

@@ -208,7 +208,7 @@ def compare(
     options |= {"out": out, "resume": resume, "track": track}
     design, options = _for_sites(design, options)
     doubts += messages.doubts_of((train, test))
-    with _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
+    with _validate.Briefly(), _strictly(doubts) if _is_on(options, "strict") else contextlib.nullcontext():
         job = _jobs.of_options(options.get("job"), options.get("seed"))
         target = _target.target(options, job, retrains=_is_on(options, "retrain_changed"))
         options = _with_patience(design, options)

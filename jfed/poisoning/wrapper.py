@@ -226,9 +226,8 @@ class _OnHost:
         self._role, self._attack, self._inner = role, attack, inner
         changed = [name for name, x in {"gradients": attack.gradient, "steps": attack.steps}.items() if x is not None]
         self.in_training: str = changed[0] if changed else "" if inner is None else inner.in_training
-        self.is_malicious, self.examples, self.weights = map(
-            jax.jit, (self._is_malicious, self._examples, self._weights)
-        )
+        self.is_malicious, self.examples = jax.jit(self._is_malicious), jax.jit(self._examples)
+        self.weights = jax.jit(self._weights)
 
     def _is_malicious(self, shared: Shared, client: Cohort) -> jax.Array:
         is_inner = self._inner is not None and self._inner.is_malicious(shared, client)

@@ -100,7 +100,7 @@ def scan_rounds(
     state = unshared(state, (population, key, start, examples)) if donate else state
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
-        with _sizes.using(_sizes.of_run(population)):
+        with _validate.Briefly(), _sizes.using(_sizes.of_run(population)):
             state, log, evaluation, _ = program(
                 algorithm, sampler, metrics, report, rounds, every, population, state, key, first, examples
             )

@@ -9,6 +9,7 @@ import optax
 import pytest
 from helpers.cases import cases
 from helpers.plain_net import PARAMS, RATE
+from helpers.python_rounds import averaging
 from problem import CLIENTS, NET, POPULATION, close, cohort_of
 
 from jfed import (
@@ -169,6 +170,10 @@ def test_a_resumed_run_has_the_same_bits_and_each_client_its_own_attributes(tmp_
     (row, resumed), (_, whole) = recorded("parts", 4), recorded("whole", 4)
     np.testing.assert_equal(jax.device_get(resumed), jax.device_get(whole))
     assert row["train_seen"] == 4
+    method = algorithms.eager(Counting, WORK, personal=lambda weights, _, state, id: state["seen"])
+    rng, labels = np.random.default_rng(3), POPULATION.examples["y"][POPULATION.start[3] :][: POPULATION.size[3]]
+    seen = method.personal(trained(method, 3, sampling.full(steps=WORK.steps))[0], 3)
+    np.testing.assert_equal(seen, [rng.choice(labels, rng.integers(1, 5)) for _ in range(3)])
 
 
 def one_round(client, work=WORK, key=KEY, **options):
@@ -228,3 +233,36 @@ def test_what_it_cannot_honour_is_refused_with_a_fix(client, work, match):
 def test_a_client_that_cannot_straggle_gets_a_warning():
     with pytest.warns(messages.DoubtfulTraining, match="does not read them. Give it the argument `steps`"):
         trained(algorithms.eager(lambda weights: weights, WORK))
+
+
+def with_labels(weights, dataset):
+    return weights, {"labels": dataset.y.astype(np.float32)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("budget", "make"),
+    [
+        ("central:8", lambda work, **_: algorithms.eager(plain, work, summed_as=privacy.fixed_point())),
+        ("local:8", lambda work, **_: algorithms.eager(plain, work, uplink=compress.top_k(0.5))),
+        ("local:8", lambda work, **options: algorithms.in_python(averaging, work, client=with_labels, **options)),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*hardly any signal")
+def test_a_budget_refuses_other_noise_and_more_than_the_model(budget, make):
+    options = {"num_clients": 2, "rounds": 1, "seeds": 1, "test": 0.25, "out": None, "privacy": budget}
+    with pytest.raises(ValueError, match="does not cover the clients' weights|no noise covers"):
+        run.compare({"ours": make}, NET, POPULATION.examples, **options)
+
+
+def test_a_client_that_keeps_something_outside_its_state_gets_a_warning():
+    visits = {}
+
+    def client(weights, id):
+        visits[id] = visits.get(id, 0) + 1
+        return optax.tree.scale(visits[id], weights)
+
+    with pytest.warns(
+        messages.DoubtfulTraining, match=r"eager\(client\): it changes and reads `visits.*Keep it in `state`"
+    ):
+        one_round(client)

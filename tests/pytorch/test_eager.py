@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import traceback
 import types
 
 import jax
@@ -9,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 import torch
+from helpers import manual
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -214,3 +216,38 @@ def test_clients_test_themselves_on_examples_that_they_never_see_in_training():
 
     result = run.compare({"itself": itself, "by jfed": by_jfed}, table_net, TABLE, **SMALL)
     np.testing.assert_allclose(result["itself"]["accuracy"], result["by jfed"]["accuracy"], atol=1e-6)
+
+
+def selects_absent_classes(model, global_model, batch, context):
+    x, y = batch
+    return model(x)[:, [k for k in range(2) if k not in y.tolist()]].logsumexp(1).mean()
+
+
+def selects_rows(model, global_model, batch, context):
+    return model(batch["x"])[batch["y"] == 1].mean()
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        algorithms.torch_loss(selects_absent_classes),
+        algorithms.torch_loss(selects_rows),
+        lambda batch, context: batch.loss * len(np.unique(batch["y"])),
+    ],
+)
+def test_a_refusal_of_a_hook_has_ten_lines_names_the_users_and_points_here(loss):
+    def hooked(work, model, **options):
+        return algorithms.build(work, model, loss=loss, **options)
+
+    with pytest.raises(ValueError, match=r"(?s)test_eager.py:\d+.*algorithms.eager") as raised:
+        run.compare({"ours": hooked}, table_net, TABLE, **SMALL)
+    assert len("".join(traceback.format_exception(raised.value)).splitlines()) <= 10
+
+
+def test_the_clients_of_the_manual_train_and_its_scaffold_is_the_built_in_one():
+    names = {}
+    exec("\n".join(manual.blocks(manual.DOCS / "eager_clients.md", "py")), names)
+    methods = {"scaffold": "scaffold", "by hand": names["scaffold"], "ours": names["ours"]}
+    result = run.compare(methods, table_net, TABLE, **SMALL | {"rounds": 3})
+    np.testing.assert_allclose(result["by hand"]["loss"], result["scaffold"]["loss"], rtol=1e-4)
+    assert result["ours"]["train_loss"][0, -1] < result["ours"]["train_loss"][0, 0]

@@ -22,7 +22,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, messages
+from jfed import _marks, _validate, messages
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot
 from jfed._user_code._purity._snapshot import Snapshot
@@ -33,7 +33,7 @@ _NEEDS_VALUE = (
     jax.errors.TracerIntegerConversionError,
     jax.errors.NonConcreteBooleanIndexError,
 )
-_IN_PYTHON = "for a server in plain Python, take algorithms.in_python"
+_IN_PYTHON = "for plain Python, take algorithms.eager at clients and algorithms.in_python at the server"
 
 Calls = set[tuple]
 """The file, the last line and the last column of some calls."""
@@ -46,7 +46,7 @@ class Impure(messages.ResultInDoubt):
     """A function is not pure. Like a doubt it may be raised only once, since JAX keeps the traces within it."""
 
 
-class NeedsValue(jax.errors.JAXTypeError, ValueError):
+class NeedsValue(jax.errors.JAXTypeError, _validate.NeedsTrace):
     """A function needs the value of a traced array. As a `ValueError`, a command shows it in one line."""
 
     def __init__(self, message: str):
@@ -92,8 +92,8 @@ def tracing(*parts: Any) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def round_in_python(where: str, round: Callable, state: Any) -> Iterator[None]:
-    """Warns if a round in Python, which the block calls, keeps something for the next one outside its `state`."""
+def round_in_python(where: str, round: Callable, state: Any, argument: str = "round") -> Iterator[None]:
+    """Warns if a round or a client in Python, which the block calls, keeps something outside its `state`."""
     entries = _snapshot.entries(round)
     before = Snapshot(entry for entry, _ in entries)
     yield
@@ -104,9 +104,9 @@ def round_in_python(where: str, round: Callable, state: Any) -> Iterator[None]:
     if (read := _first_read(entries, changes, set(), is_traced=False)) is not None:
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(round): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}, which is "
+            f"{where}({argument}): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}, which is "
             "outside its state, so a resumed run and the next seed would differ",
-            "Draw from `server.rng`" if read.is_draw else "Keep it in `state`",
+            "Draw from `server.rng`" if read.is_draw and argument == "round" else "Keep it in `state`",
         )
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jfed import _validate
 from jfed.algorithms._builder._forward import Forward
 from jfed.core import Tree
 from jfed.models._inner import methods
@@ -62,7 +63,18 @@ def torch_loss(function: Callable) -> Callable[[Forward, Tree], Any]:
                 break
             except methods.Missing as missing:  # only a loss that reads them pays for them
                 extras[missing.name] = getattr(batch, missing.name)
+            except _validate.NeedsTrace as error:
+                _point_to_eager(error, function)
+                raise
         values = jnp.broadcast_to(value, batch.real.shape)
         return (values, terms) if terms else values
 
     return loss_fn
+
+
+def _point_to_eager(error: Exception, function: Callable) -> None:
+    """Adds to a refusal the way that takes any client, and the line of the loss if it names none."""
+    code, lines = getattr(inspect.unwrap(function), "__code__", None), [str(error)]
+    if code is not None and not getattr(error, "has_line", True):
+        lines.append(f"See the loss at {code.co_filename}:{code.co_firstlineno}.")
+    error.args = ("\n".join([*lines, "A client in plain Python may do this: take algorithms.eager."]),)

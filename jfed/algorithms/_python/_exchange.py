@@ -9,7 +9,7 @@ Notation: S slots.
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -116,11 +116,9 @@ class Program:
             return kept["message"], kept["remembered"]["memory"] if by_example else ()
 
         own = {name: getattr(shared, name) for name in ("examples", "extra")[: 1 + self.task.is_eager]}
-        private = own, client.state
+        private, public = (own, client.state), shared._replace(**cast(Any, dict.fromkeys(own)))
         with _influence.labelling():
-            traced = jax.make_jaxpr(exchanged)(
-                *private, shared._replace(**dict.fromkeys(own)), client._replace(state=())
-            )
+            traced = jax.make_jaxpr(exchanged)(*private, public, client._replace(state=()))
         examples, memory = (len(jax.tree.leaves(part)) for part in private)
         flags = [True] * examples + [not by_example] * memory + [False] * (len(traced.jaxpr.invars) - examples - memory)
         return any(_dependence.dependent(traced.jaxpr, flags, _influence.private_labels(traced.jaxpr, noise)))

@@ -8,13 +8,17 @@ from pathlib import Path
 
 import torch
 
+from jfed import _validate
+
 _KIT = f"{Path(__file__).parents[2]}{os.sep}"
 _TORCH = f"{Path(torch.__file__).parent}{os.sep}"
 _LAYERS = os.path.join(_TORCH, "nn", "modules", "")
 
 
-class NotConverted(ValueError):
+class NotConverted(_validate.NeedsTrace):
     """A module does something that has no counterpart in JAX."""
+
+    has_line = False  # whether its message names one
 
 
 def refusal(what: str, frames: Iterable[traceback.FrameSummary] = ()) -> NotConverted:
@@ -29,7 +33,9 @@ def refusal(what: str, frames: Iterable[traceback.FrameSummary] = ()) -> NotConv
             users = frame
     found = users or layers
     place = f" See {found.filename}:{found.lineno}: {found.line}" if found else ""
-    return NotConverted(f"from_torch: {what.removesuffix('.')}.{place}")
+    error = NotConverted(f"from_torch: {what.removesuffix('.')}.{place}")
+    error.has_line = found is not None
+    return error
 
 
 def of_node(node: torch.fx.Node) -> list[traceback.FrameSummary]:

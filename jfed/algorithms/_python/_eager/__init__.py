@@ -1,6 +1,7 @@
 """Clients in plain Python, which run one after another on the host, within a round in Python.
 
     client      calls the user's function or object, and reads what it returns
+    arguments   what it gets
     datasets    a client's examples, as its model takes them
     state       stores what a client keeps, such as modules and optimizers, without pickle
     devices     lets code for a GPU run where PyTorch has none

@@ -18,7 +18,8 @@ from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._clients import Asked, Clients, Slot, by_downlink, from_exact
 from jfed.algorithms._python._eager import datasets
-from jfed.algorithms._python._eager.client import Call, Result
+from jfed.algorithms._python._eager.arguments import Call
+from jfed.algorithms._python._eager.client import Result
 from jfed.algorithms._python._exchange import Results, Sent, Task, as_sent
 from jfed.algorithms._python._method import STATES, seed_of
 from jfed.algorithms._python._reply import Reply
@@ -67,7 +68,10 @@ class EagerClients(Clients):
     def _run(self, call: str, task: Task, program_for: Callable, params: Any, context: Any, slot: Slot) -> Asked:
         """Lets a client train, unless it is absent; what its program is sent is then its result."""
         params, context = (x(slot.id) if _is_by_id(x) else x for x in (params, context))
-        down = {"model": tree.nbytes(params), "down": tree.nbytes(params) + self._bytes_of(call, context)}
+        down: dict[str, Any] = {
+            "model": tree.nbytes(params),
+            "down": tree.nbytes(params) + self._bytes_of(call, context),
+        }
         if not (slot.steps or slot.weight):  # it counts as sending what it was sent
             return Asked(slot, Sent(None, None), (), AsSent(down["model"]), held=0, **down)
         if slot.id not in self._results:
@@ -123,6 +127,7 @@ class EagerClients(Clients):
         if not (task.is_eager and isinstance(asked[0].program, AsSent)):
             yield from super()._replies(call, task, asked, is_own)
             return
+        replied = set[int]()
         for one in asked:
             handed, is_trained = one.sent.context, "weights" in one.sent.context
             message = message_of(handed.get("weights", handed.get("raw")), handed["further"])
@@ -132,7 +137,8 @@ class EagerClients(Clients):
             places = _places(message, handed["weights"] if is_trained else ())
             reply = self._reply(task, one, result, {}, places)
             if reply is not None:
-                reply.message = _arrays.copied(message) if len(asked) > len(self._results) else message
+                reply.message = _arrays.copied(message) if one.slot.id in replied else message  # if named twice
+                replied.add(one.slot.id)
             if reply is not None and one.exact is not None:
                 from_exact(reply, one, places)
             yield reply
@@ -196,7 +202,7 @@ def _poisoned(attack: Any, work: ClientWork, shared: Shared, client: Cohort, row
     """A malicious client's examples, poisoned in batches of the work's size."""
     key = _keys.of_client(shared, client)
 
-    def poisoned(some: Tree, real: np.ndarray, number: int) -> Tree:
+    def poisoned(some: Tree, real: Any, number: int) -> Tree:
         return attack.examples(shared, client, Batch(some, real, jax.random.fold_in(key, number)))
 
     return datasets.by_chunks(poisoned, rows, _marks.of(work.steps).local_steps.batch_size or 32)

@@ -9,8 +9,9 @@ import jax
 import numpy as np
 
 from jfed._storage import _snapshots
+from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._eager import datasets
-from jfed.algorithms._python._eager.client import Call
+from jfed.algorithms._python._eager.arguments import Call
 from jfed.algorithms._python._method import STATES, Method
 from jfed.core import Population, Tree
 
@@ -28,12 +29,13 @@ def of_clients(method: Method, state: Tree, examples: Tree, population: Populati
       Leaves [N]; NaN for a client without examples.
     """
     now: Any = next(node for node in jax.tree.leaves(state, _is_own) if _is_own(node))
+    params = _arrays.copied(now.params)
     round, stored, found = int(now.round), now.at_clients.value.get(STATES, {}), dict[int, dict[str, float]]()
     for i, size in enumerate(np.asarray(population.size).tolist()):
         test_rows = _rows(examples, i)
         if size and len(jax.tree.leaves(test_rows)[0]):
             seed = int(np.random.SeedSequence([int(now.seed), round, i]).generate_state(1)[0])
-            given = i, round, method.steps_of(size), seed, now.params, now.params, None, _rows(population, i)
+            given = i, round, method.steps_of(size), seed, params, params, None, _rows(population, i)
             found[i] = method.client.tested(Call(*given, stored.get(i), test_rows))
     names = dict.fromkeys(name for own in found.values() for name in own)
     return {name: np.array([found.get(i, {}).get(name, np.nan) for i in range(len(population.size))]) for name in names}

@@ -20,8 +20,8 @@ from jfed import _torch
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
 
-Stored = tuple[str, list[Any]]
-"""An outline as JSON, and its arrays."""
+Stored = dict[str, tuple[str, list[Any]]]
+"""For each part of a state, an outline as JSON and its arrays."""
 
 _LIBRARIES = "torch", "torchvision", "timm", "sklearn", "argparse"
 _PLAIN = str | bytes | int | float | np.ndarray | np.generic | jax.Array | None
@@ -42,17 +42,21 @@ class Surroundings:
         self.values = {path: x for path, x in reached if id(x) in shared or not _is_storable(x)}
         self.classes = [*classes, *{type(x) for _, x in reached if _variables.is_users(type(x))}]
 
-    def stored(self, state: Mapping[str, Any]) -> Stored:
-        """Takes a state apart; raises `NotStorable` with the path of what it cannot store."""
-        encoder = _Encoder(self)
-        outline = [[encoder.node(name, ""), encoder.node(x, f"`{name}`")] for name, x in state.items()]
-        return json.dumps(outline), [x if isinstance(x, jax.Array) else np.array(x) for x in encoder.arrays]
+    def stored(self, parts: Mapping[str, dict]) -> Stored:
+        """Takes some dicts apart; raises `NotStorable` with the path of what it cannot store."""
+        stored = {}
+        for name, part in parts.items():
+            encoder = _Encoder(self)
+            outline = json.dumps(encoder.node(dict(part), f"`{name}`"))
+            stored[name] = outline, [x if isinstance(x, jax.Array) else np.array(x) for x in encoder.arrays]
+        return stored
 
-    def restored(self, stored: Stored) -> dict[str, Any]:
-        """Undoes `stored`; None stands for what these surroundings lack."""
-        outline, arrays = stored
-        decoder = _Decoder(self, arrays)
-        return {decoder.value(name): decoder.value(node) for name, node in json.loads(outline)}
+    def restored(self, stored: Stored, name: str) -> dict[str, Any]:
+        """Makes one of these dicts again; None stands for what these surroundings lack."""
+        if name not in stored:
+            return {}
+        outline, arrays = stored[name]
+        return dict(_Decoder(self, arrays).value(json.loads(outline)))
 
     def _walked(self, roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         waiting, seen = collections.deque(roots.items()), dict[int, Any]()

@@ -63,7 +63,7 @@ class Summed:
             )
         ids = np.asarray(cohort.ids).tolist()
         models = _arrays.stacked([by_id[i].message if i in by_id else like for i in ids], len(ids))
-        weight = np.array([by_id[i].weight if i in by_id else 0 for i in ids], cohort.weight.dtype)
+        weight: Any = np.array([by_id[i].weight if i in by_id else 0 for i in ids], cohort.weight.dtype)
         cohort = cohort._replace(steps=cohort.steps * (weight != 0), weight=weight, examples=(), state=models)
         self._check_noise(state, cohort, key)
         return self.method.round(state, cohort, key)
