@@ -951,8 +951,8 @@ FAULTS = [
     Fault(
         "eager: an object loses its attributes",
         "jfed/algorithms/_python/_eager/client.py",
-        "        if attributes:\n",
-        "        if False:\n",
+        "if arguments.stored is not None and (attributes",
+        "if False and (attributes",
         "tests/algorithms/test_eager.py -k resumed",
     ),
     Fault(
