@@ -66,17 +66,23 @@ def generators_seeded(seed: int) -> Iterator[None]:
     torch = sys.modules.get("torch")
     with contextlib.nullcontext() if torch is None else torch.random.fork_rng(devices=[]):
         of_python, of_numpy = random.getstate(), np.random.get_state()
-        if torch is not None:
-            torch.default_generator.manual_seed(seed)
-        if torch is not None and torch.cuda.is_initialized():  # whose generators are not restored
-            torch.cuda.manual_seed_all(seed)
-        random.seed(seed)
-        np.random.seed(seed)
+        seed_generators(seed)
         try:
             yield
         finally:
             random.setstate(of_python)
             np.random.set_state(of_numpy)
+
+
+def seed_generators(seed: int) -> None:
+    """Seeds the generators of `generators_seeded`."""
+    torch = sys.modules.get("torch")
+    if torch is not None:
+        torch.default_generator.manual_seed(seed)
+    if torch is not None and torch.cuda.is_initialized():  # whose generators are not restored
+        torch.cuda.manual_seed_all(seed)
+    random.seed(seed)
+    np.random.seed(seed)
 
 
 def host_generators() -> tuple:

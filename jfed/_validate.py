@@ -192,19 +192,19 @@ def no_auction(where: str, metrics: Mapping[str, Any]) -> None:
         )
 
 
-class NeedsTrace(ValueError):
-    """A user's function does something that a compiled program cannot; the message names its line."""
+class RefusedCode(ValueError):
+    """A user's function does something that jfed cannot follow; the message says where, so no frames are needed."""
 
 
 class Briefly:
-    """A context that takes the frames of jfed, JAX and PyTorch out of a `NeedsTrace`, unless JFED_TRACEBACK is set."""
+    """A context that takes the frames of jfed, JAX and PyTorch out of a `RefusedCode`, unless JFED_TRACEBACK is set."""
 
     def __enter__(self) -> None:
         """Does nothing; the frames of `contextlib` would stay in the traceback."""
 
     def __exit__(self, kind: Any, error: BaseException | None, frames: Any) -> None:
         """Lets the error go on from the caller's line."""
-        if isinstance(error, NeedsTrace) and not os.environ.get("JFED_TRACEBACK"):
+        if isinstance(error, RefusedCode) and not os.environ.get("JFED_TRACEBACK"):
             error.__traceback__, error.__cause__ = None, None
 
 

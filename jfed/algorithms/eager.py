@@ -37,6 +37,7 @@ def eager(
     |---|---|
     | `weights` | what the server has sent: a `state_dict` for a PyTorch model, and else a tree of numpy's arrays |
     | `net` | a new PyTorch module with these weights, in training mode and on `device` |
+    | `initial_net` | the same with the run's initial weights, from which PFLlib makes a client that joins late |
     | `dataset` | its own examples, with items `(x, y)` and the attributes `x` and `y` |
     | `test_dataset` | in a `test`, the examples to test on; in training it is empty |
     | `context` | what else the server has sent |

@@ -59,7 +59,7 @@ class PythonState(NamedTuple):
       params: the global model.
       round: [] int32, rounds completed.
       seed: [] uint32, derived from the initial model; the function `state` draws from it.
-      first: the initial model, if clients have a memory.
+      first: the initial model, if clients have a memory or ask for it.
       aggregator: the state of the aggregator.
       at_server: the round's own state; read it as `server`.
       at_clients: the memories of clients, the states of uplinks and downlink, and the replies that are on their way.
@@ -199,6 +199,8 @@ def with_server(
         made = _declaration.Made(work, options.get("uplink"), None, remote=Remote(method, functions))
         method.nodes = nodes._replace(made=made)
 
+    keeps_first = memory is not None or (client is not None and _validate.takes(client, "initial_net"))
+
     def init_fn(params: Tree) -> PythonState:
         _validate.parts("init", params=params)
         params = jax.tree.map(jnp.asarray, params)
@@ -206,7 +208,7 @@ def with_server(
             params=params,
             round=jnp.zeros((), jnp.int32),
             seed=jax.random.bits(_first_keys.key_of(params, _first_keys.STATE), dtype=jnp.uint32),
-            first=() if memory is None else params,
+            first=params if keeps_first else (),
             aggregator=method.summed.init(params) if is_summed else method.aggregator.first_state(params),
             at_server=Snapshot(None),
             at_clients=Snapshot({}),

@@ -14,7 +14,7 @@ from helpers import manual
 from torch import nn
 from torch.utils.data import DataLoader
 
-from jfed import algorithms, data, experiment, local, models, report, run, sampling
+from jfed import algorithms, data, experiment, local, messages, models, report, run, sampling
 
 RATE, BATCH, KEY = 0.1, 8, jax.random.key(0)
 RNG = np.random.default_rng(0)
@@ -251,3 +251,41 @@ def test_the_clients_of_the_manual_train_and_its_scaffold_is_the_built_in_one():
     result = run.compare(methods, table_net, TABLE, **SMALL | {"rounds": 3})
     np.testing.assert_allclose(result["by hand"]["loss"], result["scaffold"]["loss"], rtol=1e-4)
     assert result["ours"]["train_loss"][0, -1] < result["ours"]["train_loss"][0, 0]
+
+
+def test_a_constructor_that_seeds_pytorch_does_not_repeat_the_draws_and_a_function_gets_a_warning():
+    model, work = model_and_work()
+    drawn = []
+
+    class Client:
+        def __init__(self):
+            torch.manual_seed(0)
+
+        def fit(self, weights):
+            drawn.append(torch.rand(()).item())
+            return weights
+
+    trained(algorithms.eager(Client, work, model), 2)
+    assert len({*drawn}) == 6
+    with pytest.warns(messages.DoubtfulTraining, match="calls torch.manual_seed"):
+        trained(algorithms.eager(lambda weights: Client().fit(weights), work, model), 1)
+
+
+class Counter(torch.utils.data.Dataset):
+    count = 0
+
+
+def test_a_state_keeps_changed_examples_and_objects_with_empty_slots_and_stores_no_views_of_examples():
+    model, work = model_and_work()
+
+    def client(weights, initial_net, dataset, state, round):
+        if not state:
+            state.update(x=dataset.x.zero_(), labels=list(dataset.y), counter=Counter(), steps=range(2))
+            state["first"] = initial_net.head.bias.tolist()
+        assert not state["x"].any() and state["counter"].count == round and state["labels"] == list(dataset.y)
+        assert initial_net.head.bias.tolist() == state["first"]
+        state["counter"].count += 1
+        return {"head.bias": weights["head.bias"] + 1}
+
+    stored = trained(algorithms.eager(client, work, model)).at_clients.value["states of clients"]
+    assert [len(own["state"][1]) for own in stored.values()] == [1, 1, 1]

@@ -46,7 +46,7 @@ class Impure(messages.ResultInDoubt):
     """A function is not pure. Like a doubt it may be raised only once, since JAX keeps the traces within it."""
 
 
-class NeedsValue(jax.errors.JAXTypeError, _validate.NeedsTrace):
+class NeedsValue(jax.errors.JAXTypeError, _validate.RefusedCode):
     """A function needs the value of a traced array. As a `ValueError`, a command shows it in one line."""
 
     def __init__(self, message: str):

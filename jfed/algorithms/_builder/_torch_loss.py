@@ -63,7 +63,7 @@ def torch_loss(function: Callable) -> Callable[[Forward, Tree], Any]:
                 break
             except methods.Missing as missing:  # only a loss that reads them pays for them
                 extras[missing.name] = getattr(batch, missing.name)
-            except _validate.NeedsTrace as error:
+            except _validate.RefusedCode as error:
                 _point_to_eager(error, function)
                 raise
         values = jnp.broadcast_to(value, batch.real.shape)

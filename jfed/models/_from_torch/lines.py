@@ -15,7 +15,7 @@ _TORCH = f"{Path(torch.__file__).parent}{os.sep}"
 _LAYERS = os.path.join(_TORCH, "nn", "modules", "")
 
 
-class NotConverted(_validate.NeedsTrace):
+class NotConverted(_validate.RefusedCode):
     """A module does something that has no counterpart in JAX."""
 
     has_line = False  # whether its message names one

@@ -15,10 +15,13 @@ from jfed.core import Tree
 from jfed.models.members import chosen, members_of
 from jfed.models.pytorch import origin_of
 
-NAMES = "weights", "net", "dataset", "test_dataset", "context", "state", "id", "round", "steps", "device", "seed"
+NAMES = (
+    *("weights", "net", "initial_net", "dataset", "test_dataset", "context", "state"),
+    *("id", "round", "steps", "device", "seed"),
+)
 """The arguments that a client may have."""
 
-OF_TORCH = "net", "device"
+OF_TORCH = "net", "initial_net", "device"
 
 
 class Call(NamedTuple):
@@ -29,6 +32,7 @@ class Call(NamedTuple):
     steps: int
     seed: int
     model: Tree  # the global one
+    first: Tree  # the initial one, if the client names `initial_net`
     params: Tree  # that the server has sent; None for none
     context: Any
     rows: Tree  # its examples to train on
@@ -43,6 +47,7 @@ class Arguments:
         """`for_torch` is None unless the model is a PyTorch module."""
         self._model, self._arrays, self._for_torch, self._call = model, arrays, for_torch, call
         self._is_torch = for_torch is not None
+        self._named = set[str]()
         self.stored, self.state = call.stored, dict[Any, Any]()
         self._made = {name: getattr(call, name) for name in ("id", "round", "steps", "seed")} | {"state": self.state}
 
@@ -56,7 +61,12 @@ class Arguments:
         bound = getattr(function, "keywords", {})
         names = [name for name in NAMES if name not in bound and _validate.takes(function, name)]
         names = [name for name in names if self._is_torch or name not in OF_TORCH]
+        self._named.update(names)
         return function(**{name: self[name] for name in names}, **further)
+
+    def has(self, name: str) -> bool:
+        """Whether a function has been given an argument."""
+        return name in self._named
 
     def sent(self) -> Any:
         """The weights that the server has sent, to be read only."""
@@ -88,6 +98,10 @@ class Arguments:
 
     def _net(self) -> Any:
         return self.new_net()
+
+    def _initial_net(self) -> Any:
+        at_first = self._call._replace(params=copied(self._call.first))
+        return Arguments(self._model, self._arrays, self._for_torch, at_first).new_net()
 
     def _weights(self) -> Any:
         return None if self._call.params is None else self._arrays.shown(copied(self._call.params))

@@ -69,6 +69,12 @@ class Client:
         reached = _variables.reached([self.function])
         return [value for value, read in reached for value in (value, *(x for _, x in read))]
 
+    @functools.cached_property
+    def _by_name(self) -> dict[str, Any]:
+        """The variables that the client's code reads, by names that are the same after a restart."""
+        functions = [(x, read) for x, read in _variables.reached([self.function]) if inspect.isfunction(x)]
+        return {f"{function.__qualname__} {name}": x for function, read in functions for name, x in read}
+
     def trained(self, call: Call) -> Result:
         """Lets a client train."""
         return self._guarded(self._trained, call, f"round {call.round + 1}")
@@ -81,7 +87,7 @@ class Client:
         """What a client keeps: its `state`, with the attributes of an object."""
         if stored is None:
             return {}
-        surroundings = Surroundings({}, set(), self._classes)
+        surroundings = Surroundings({}, set(), self._classes, {})
         return surroundings.restored(stored, _ATTRIBUTES) | surroundings.restored(stored, _STATE)
 
     def _trained(self, call: Call) -> Result:
@@ -97,6 +103,13 @@ class Client:
             attributes = vars(returned)
             reads_steps |= hasattr(returned, "fit") and _validate.takes(returned.fit, "steps")
             returned = arguments.call(returned.fit) if hasattr(returned, "fit") else _as_in_pfllib(returned, arguments)
+        if self.is_torch and _torch.package().initial_seed() != call.seed and not arguments.has("seed"):
+            messages.warn(
+                messages.DoubtfulTraining,
+                f"{self._where}: a client calls torch.manual_seed, as PFLlib's constructors do, so its draws do not "
+                "follow from the run's seed",
+                "Give it the argument `seed`, and call torch.manual_seed(seed) after that",
+            )
         weights, further, metrics = self._parts(returned)
         weights, first = self._weights(weights, arguments)
         kept = {name: x for name, x in {_STATE: arguments.state, _ATTRIBUTES: attributes}.items() if x}
@@ -117,13 +130,15 @@ class Client:
             return self._numbers({"loss": loss} | metrics)
         if hasattr(client, "evaluate"):
             return self._numbers(arguments.call(client.evaluate))
-        raise _Refused(f"{self._where}(test=True): the client has no method `evaluate`. Give a function as `test`.")
+        raise _Refused("it has no method `evaluate`. Give a function as `test`.")
 
     def _begun(self, arguments: Arguments) -> tuple[Any, Surroundings | None]:
         """Calls the user's function with the client's state; an object that it returns gets its attributes."""
         self._restore_state(arguments)
         returned = arguments.call(self.function)
         returned = getattr(returned, "numpy_client", returned)
+        if _is_object(returned):  # PFLlib's constructor calls torch.manual_seed(0), which would repeat every shuffle
+            _torch.seed_generators(arguments["seed"])
         if not _is_object(returned) or _is_of_flower(returned):
             return returned, None
         surroundings = self._surroundings(arguments, returned)
@@ -141,7 +156,7 @@ class Client:
         given = arguments.data_sets() | ({} if made is None else {"object": made})
         shared = {*map(id, [*given.values(), *self._reached])} - {id(None)}
         attributes = {f"object.{name}": x for name, x in getattr(made, "__dict__", {}).items()}
-        return Surroundings(given | arguments.own_module() | attributes, shared, self._classes)
+        return Surroundings(given | arguments.own_module() | attributes, shared, self._classes, self._by_name)
 
     @functools.cached_property
     def _classes(self) -> list[type]:
@@ -154,8 +169,8 @@ class Client:
             return surroundings.stored(kept)
         except _snapshots.NotStorable as error:
             raise _Refused(
-                f"{self._where}: a client's {error}, so a checkpoint cannot store it. Keep its arrays instead, or make "
-                "it in the constructor of a class."
+                f"its {error}, so a checkpoint cannot store it. Keep its arrays instead, make it once outside the "
+                "client, or return the object that holds it."
             ) from None
 
     def _parts(self, returned: Any) -> tuple[Any, Mapping, Mapping]:
@@ -165,11 +180,11 @@ class Client:
         weights, further, metrics = parts[0], parts[1] or {}, parts[2] or {}
         if not (isinstance(further, Mapping) and isinstance(metrics, Mapping)) or (weights is None and not further):
             raise _Refused(
-                f"{self._where}: a client returns {_validate.shown(returned)}. Return its weights, or (weights, a dict "
+                f"it returns {_validate.shown(returned)}. Return its weights, or (weights, a dict "
                 "of further arrays, a dict of metrics)."
             )
         if "weights" in further:
-            raise _Refused(f"{self._where}: a client's further arrays have the name 'weights'. Give them another.")
+            raise _Refused("its further arrays have the name 'weights'. Give them another.")
         return weights, further, metrics
 
     def _weights(self, weights: Any, arguments: Arguments) -> tuple[Tree, Tree]:
@@ -191,7 +206,7 @@ class Client:
     def _numbers(self, metrics: Any) -> dict[str, float]:
         """The metrics that are single numbers; Flower's may also be texts."""
         if not isinstance(metrics, Mapping):
-            raise _Refused(f"{self._where}(test): it returns {_validate.shown(metrics)}. Return a dict of numbers.")
+            raise _Refused(f"it returns {_validate.shown(metrics)}. Return a dict of numbers.")
         values = {name: _torch.array(x) for name, x in metrics.items()}
         return {name: float(x.item()) for name, x in values.items() if x.size == 1 and x.dtype.kind in "biuf"}
 
@@ -204,13 +219,15 @@ class Client:
             ):
                 return function(call)
         except _Refused as refusal:
-            raise ValueError(str(refusal)) from None
+            raise _validate.RefusedCode(f"{self._where}: client {call.id} is refused in {when}: {refusal}") from None
         except messages.JfedWarning:
             raise
         except Exception as error:
             if self._lacks_cuda or not devices.lacks_cuda(error):
                 cause = f"{type(error).__name__}: {error}"
                 fix = ". PyTorch has no GPU; let this line use the argument `device`" * devices.lacks_cuda(error)
+                if call.test_rows is None and _validate.takes(self.function, "test_dataset"):
+                    fix += ". Note that its test_dataset is empty while it trains"
                 failed = f"{self._where}: client {call.id} failed in {when} with {cause}{fix}"
                 raise ClientError(failed) from _from_users_frame(error)
         self._lacks_cuda = True
@@ -229,7 +246,7 @@ class Client:
 
 
 class _Refused(Exception):
-    """A client has done something that jfed refuses; it becomes a `ValueError`, and no `ClientError`."""
+    """A client has done something that jfed refuses; it becomes a `ValueError` with its id, and no `ClientError`."""
 
 
 def _as_in_pfllib(client: Any, arguments: Arguments) -> Any:

@@ -108,7 +108,7 @@ class EagerClients(Clients):
         if attacks:
             rows = _poisoned(attack, method.work, shared, client, rows)
         stored = self.stored[STATES].get(slot.id)
-        given = slot.id, int(self._round), slot.steps, seed, self._params, params, context, rows, stored
+        given = slot.id, int(self._round), slot.steps, seed, self._params, self._first, params, context, rows, stored
         result = method.client.trained(Call(*given))
         if slot.steps != method.steps_of(slot.size) and not result.reads_steps:
             messages.warn(

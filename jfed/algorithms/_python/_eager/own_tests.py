@@ -35,7 +35,7 @@ def of_clients(method: Method, state: Tree, examples: Tree, population: Populati
         test_rows = _rows(examples, i)
         if size and len(jax.tree.leaves(test_rows)[0]):
             seed = int(np.random.SeedSequence([int(now.seed), round, i]).generate_state(1)[0])
-            given = i, round, method.steps_of(size), seed, params, params, None, _rows(population, i)
+            given = i, round, method.steps_of(size), seed, params, now.first, params, None, _rows(population, i)
             found[i] = method.client.tested(Call(*given, stored.get(i), test_rows))
     names = dict.fromkeys(name for own in found.values() for name in own)
     return {name: np.array([found.get(i, {}).get(name, np.nan) for i in range(len(population.size))]) for name in names}

@@ -24,6 +24,7 @@ Stored = dict[str, tuple[str, list[Any]]]
 """For each part of a state, an outline as JSON and its arrays."""
 
 _LIBRARIES = "torch", "torchvision", "timm", "sklearn", "argparse"
+_OF_DATA = "dataset "  # begins the paths of the arrays of a client's examples
 _PLAIN = str | bytes | int | float | np.ndarray | np.generic | jax.Array | None
 
 
@@ -35,11 +36,12 @@ class Surroundings:
       classes: the user's, which no module need have.
     """
 
-    def __init__(self, roots: Mapping[str, Any], shared: Set[int], classes: list[type]):
-        """Takes the client's arguments and attributes, and the ids of the objects that it shares with others."""
+    def __init__(self, roots: Mapping[str, Any], shared: Set[int], classes: list[type], named: Mapping[str, Any]):
+        """Takes the client's arguments and attributes, the ids of what it shares, and the variables that it reads."""
         self._shared = shared
         reached = list(self._walked(roots))
         self.values = {path: x for path, x in reached if id(x) in shared or not _is_storable(x)}
+        self.values |= {name: x for name, x in named.items() if not (isinstance(x, _PLAIN) or _is_storable(x))}
         self.classes = [*classes, *{type(x) for _, x in reached if _variables.is_users(type(x))}]
 
     def stored(self, parts: Mapping[str, dict]) -> Stored:
@@ -73,16 +75,24 @@ class Surroundings:
 class _Encoder(_snapshots.Encoder):
     def __init__(self, surroundings: Surroundings):
         super().__init__(_snapshots.Known([], surroundings.classes), adds_objects=False)
-        self._paths = {id(x): path for path, x in surroundings.values.items()}
+        tensors = {path: x for path, x in surroundings.values.items() if _torch.is_a(x, "Tensor")}
+        changed = {path for path, x in tensors.items() if path.startswith(_OF_DATA) and x._version}  # in place
+        self._paths = {id(x): path for path, x in surroundings.values.items() if path not in changed}
+        examples = {path: x for path, x in tensors.items() if path.startswith(_OF_DATA) and path not in changed}
+        self._examples = {_memory_of(x): path for path, x in examples.items() if x.numel()}
 
     def _of_object(self, value: Any, path: str) -> list | None:
         if id(value) in self._paths:
             return ["given", self._paths[id(value)]]
+        if _torch.is_a(value, "Tensor") and _memory_of(value) in self._examples and not value.requires_grad:
+            return ["view", self._examples[_memory_of(value)], [*value.shape], value.stride(), value.storage_offset()]
         if _torch.is_a(value, "Tensor"):
             is_parameter, is_trained = _torch.is_a(value, "nn.Parameter"), value.requires_grad and value.is_leaf
             return ["of torch", self._of_array(value), str(value.device), is_parameter, is_trained]
         if _torch.is_a(value, "device") or _torch.is_a(value, "dtype") or _torch.is_a(value, "Size"):
             return [type(value).__name__, list(value) if isinstance(value, tuple) else str(value)]
+        if type(value) is range:
+            return ["range", [value.start, value.stop, value.step]]
         if (drawn := _of_generator(value)) is not None:
             return ["generator", drawn[0], self.node(drawn[1], path)]
         if _has_name(value):
@@ -106,6 +116,9 @@ class _Decoder(_snapshots.Decoder):
         match node:
             case ["given", path]:
                 return self._surroundings.values.get(path)
+            case ["view", path, *place]:
+                examples = self._surroundings.values.get(path)
+                return None if examples is None else examples.as_strided(*place)
             case ["of torch", array, device, is_parameter, is_trained]:
                 tensor = super()._made(array).to(_available(device))
                 return (
@@ -119,6 +132,8 @@ class _Decoder(_snapshots.Decoder):
                 return getattr(_torch.package(), name.removeprefix("torch."))
             case ["Size", lengths]:
                 return _torch.package().Size(lengths)
+            case ["range", bounds]:
+                return range(*bounds)
             case ["generator", kind, state]:
                 return _generator(kind, self.value(state))
             case ["named", module, name]:
@@ -141,6 +156,11 @@ class _Decoder(_snapshots.Decoder):
         return found
 
 
+def _memory_of(tensor: Any) -> tuple | None:
+    """What a tensor has in common with its views."""
+    return (tensor.untyped_storage().data_ptr(), tensor.dtype) if tensor.layout == _torch.package().strided else None
+
+
 def _parts(value: Any) -> list[tuple[Any, Any]]:
     """What a container or an open object holds, by names that are the same in each call."""
     if isinstance(value, Mapping):
@@ -159,7 +179,7 @@ def _attributes(value: Any) -> dict[str, Any]:
 def _is_storable(value: Any) -> bool:
     """Whether a value has an outline of its own; its parts may not."""
     is_container = type(value) in (list, tuple, set, dict, collections.OrderedDict, collections.defaultdict)
-    is_container |= isinstance(value, tuple | collections.deque | collections.Counter | types.SimpleNamespace)
+    is_container |= isinstance(value, tuple | range | collections.deque | collections.Counter | types.SimpleNamespace)
     is_of_torch = any(_torch.is_a(value, name) for name in ("Tensor", "device", "dtype"))
     return is_container or is_of_torch or _has_name(value) or _is_open(value) or _of_generator(value) is not None
 
@@ -167,7 +187,8 @@ def _is_storable(value: Any) -> bool:
 def _is_open(value: Any) -> bool:
     """Whether all that an object is lies in its attributes."""
     kind = type(value)
-    is_python = kind.__new__ is object.__new__ and hasattr(value, "__dict__") and not hasattr(kind, "__slots__")
+    has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)  # those of `ABC` and `Generic` are empty
+    is_python = kind.__new__ is object.__new__ and hasattr(value, "__dict__") and not has_slots
     is_python |= _torch.is_a(value, "utils.data.DataLoader") or _torch.is_a(value, "utils.data.Sampler")
     return is_python and _is_of_known_code(kind)
 
