@@ -74,13 +74,13 @@ def generators_seeded(seed: int) -> Iterator[None]:
             np.random.set_state(of_numpy)
 
 
-def seed_generators(seed: int) -> None:
-    """Seeds the generators of `generators_seeded`."""
+def seed_generators(seed: int, *, on_gpus: bool = False) -> None:
+    """Seeds the generators of `generators_seeded`, and on demand those of PyTorch's GPUs."""
     torch = sys.modules.get("torch")
     if torch is not None:
         torch.default_generator.manual_seed(seed)
-    if torch is not None and torch.cuda.is_initialized():  # whose generators are not restored
-        torch.cuda.manual_seed_all(seed)
+    if torch is not None and on_gpus:  # whose generators are not restored
+        torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)
 

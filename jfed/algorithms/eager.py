@@ -10,6 +10,7 @@ The page "A client in plain Python" of the manual has examples.
 from collections.abc import Callable
 from typing import Any
 
+from jfed.algorithms._python._eager.exchange import is_function
 from jfed.algorithms._python._server import PythonServer
 from jfed.algorithms.in_python import with_server
 from jfed.core import Algorithm, ClientWork, Tree
@@ -60,7 +61,7 @@ def eager(
       work: the local training that the client stands for. Samplers and clocks take its steps, and an attack of
         `poisoning.malicious` changes the client's examples and weights. Its loss and its optimizer are not used.
       model: needed for a PyTorch module, as `models.from_torch` converts it.
-      context: any value, or `round -> value`.
+      context: arrays, numbers, texts and modules in dicts and lists, or `round -> context`.
       test: lets clients test themselves in a comparison: a function that returns a dict of metrics, and takes the
         client's arguments and `client`, its object; or True for the object's method `evaluate`.
       personal: `(weights, None, state, id) -> weights`, a client's own model, which jfed then tests; `state` has the
@@ -82,7 +83,7 @@ def eager(
     """
 
     def round(params: Any, state: None, server: PythonServer) -> tuple[Any, None]:
-        replies = server.train_clients(params, context(server.round) if callable(context) else context)
+        replies = server.train_clients(params, context(server.round) if is_function(context) else context)
         return server._averaged(params, replies), state
 
     functions = {"round": round, "state": _nothing, "memory": None, "personal": personal, "client": client}

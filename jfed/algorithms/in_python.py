@@ -123,7 +123,7 @@ def in_python(
         comparison calibrates local DP and DP-SGD for so many, by default for one, and then counts training that is
         longer than the work's as several.
       client: a client in plain Python, which `server.train_clients` then calls in place of the work; `eager` describes
-        it. The context may be any value. `personal` gets that client's state as the `memory`.
+        it. The context may also hold texts and modules. `personal` gets that client's state as the `memory`.
       test: lets such clients test themselves, as in `eager`.
       **options: `client_map`, `uplink`, `aggregator` and `num_clients`, as in `federated`. An attack within the
         aggregator changes the replies; its rule takes the place of `server.mean`.
@@ -319,11 +319,13 @@ def _check_client(
             f"{where}(work): DP-SGD clips the gradient of each example, which a client in Python does not show. Take "
             "user-level DP, such as privacy=central:8 or local:8."
         )
-    if (attack := _marks.of(work.finish).poisons) is not None and attack.in_training:
+    if (attack := _marks.of(work.finish).poisons) is not None and attack.needs:
         raise ValueError(
-            f"{where}(work): its attack changes the {attack.in_training} of local training, which a client in Python "
-            "does not show. Take an attack on the data or on the update."
+            f"{where}(work): its attack needs {attack.needs}, and this client is plain Python. Take an attack that "
+            "only changes the data or the update."
         )
+    if test and functions["personal"] is not None:
+        raise ValueError(f"{where}(test=..., personal=...): clients test themselves, or jfed does. Leave one out.")
     if functions["memory"] is not None:
         raise ValueError(f"{where}(memory=...): a client in Python has its argument `state` instead. Leave it out.")
     if _marks.of(options.get("client_map")).nodes is not None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import _marks, _validate, tree
 from jfed._cpu import _cores
 from jfed._training import _declaration, _exchanges, _influence, _keys
 from jfed._training._optimizer import nodes
@@ -94,6 +94,12 @@ def under_attack(
     return learning(method(following(work, is_malicious, attack)), work, is_malicious, attack)
 
 
+class _OnHost(NamedTuple):
+    """Says why a client in plain Python cannot follow an adaptive attack."""
+
+    needs: str = "compiled training, with which its attackers learn"
+
+
 def following(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: AdaptiveAttack) -> ClientWork:
     """The work whose attackers follow the state that `learning` has set for the round.
 
@@ -125,7 +131,7 @@ def following(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
     return work._replace(
         start=by_state("start"),
         step=by_state("step"),
-        finish=by_state("finish"),
+        finish=_marks.add(by_state("finish"), poisons=_OnHost()),
         whole=None if work.whole is None else by_state("whole"),
         remake=None if work.remake is None else remake_fn,
     )

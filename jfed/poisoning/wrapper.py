@@ -218,14 +218,14 @@ class _OnHost:
     """What an attack does to a client in plain Python, which has examples and returns weights.
 
     Attributes:
-      in_training: what else it would change; "" for nothing.
+      needs: what else it would have to see; "" for nothing.
     """
 
     def __init__(self, role: Callable[..., "_Role"], attack: Attack, inner: "_OnHost | None"):
         """`inner` is that of a `malicious` within this one."""
         self._role, self._attack, self._inner = role, attack, inner
         changed = [name for name, x in {"gradients": attack.gradient, "steps": attack.steps}.items() if x is not None]
-        self.in_training: str = changed[0] if changed else "" if inner is None else inner.in_training
+        self.needs: str = f"the {changed[0]} of local training" if changed else getattr(inner, "needs", "")
         self.is_malicious, self.examples = jax.jit(self._is_malicious), jax.jit(self._examples)
         self.weights = jax.jit(self._weights)
 

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+from helpers import small_comparisons
 from helpers.cases import cases
 from helpers.plain_net import PARAMS, RATE
 from helpers.python_rounds import averaging
@@ -29,6 +30,7 @@ from jfed import (
     sampling,
     systems,
 )
+from jfed.experiment._protections import checks
 
 KEY, MU, BATCH = jax.random.key(1), 0.3, 4
 LOSS = models.cross_entropy(NET)
@@ -176,6 +178,14 @@ def test_a_resumed_run_has_the_same_bits_and_each_client_its_own_attributes(tmp_
     np.testing.assert_equal(seen, [rng.choice(labels, rng.integers(1, 5)) for _ in range(3)])
 
 
+class Stale:
+    def __init__(self, weights):
+        self.weights = weights
+
+    def fit(self):
+        return self.weights
+
+
 def one_round(client, work=WORK, key=KEY, **options):
     method = algorithms.eager(client, work, **options)
     return method.round(method.init(PARAMS), cohort_of([0, 3, 8], work), key)
@@ -217,7 +227,8 @@ def test_an_exception_names_client_and_round_and_begins_in_the_users_code():
     ("client", "work", "match"),
     [
         (plain, privacy.private_examples(WORK, clip=1, noise=1, batch_size=BATCH), "DP-SGD clips.*privacy=central:8"),
-        (plain, poisoning.malicious(WORK, BAD, poisoning.Attack(gradient=lambda g, _: g)), "changes the gradients"),
+        (plain, poisoning.malicious(WORK, BAD, poisoning.Attack(gradient=lambda g, _: g)), "needs the gradients"),
+        (Stale, WORK, "only its constructor takes `weights`.*a method `fit` with the argument `weights`"),
         (lambda model: model, WORK, "`model` is unknown. Choose among weights, dataset"),
         (lambda net: net, WORK, "`net` needs a model of models.from_torch"),
         (lambda weights: None, WORK, "client 0 is refused in round 1: it returns None. Return its weights"),
@@ -266,3 +277,12 @@ def test_a_client_that_keeps_something_outside_its_state_gets_a_warning():
         messages.DoubtfulTraining, match=r"eager\(client\): it changes and reads `visits.*Keep it in `state`"
     ):
         one_round(client)
+
+
+def test_its_noise_does_not_rest_on_sampling_since_clients_may_have_a_state():
+    def ours(work, **options):
+        return algorithms.eager(plain, work, **options)
+
+    options = {"train": POPULATION.examples, "test": 0.25, "model": NET, "num_clients": 8, "cohort": 2}
+    cells = small_comparisons.cells_of({"fedavg": "fedavg", "ours": ours}, None, **options)
+    assert [checks.has_client_state(cell) for cell in cells] == [False, True]

@@ -13,7 +13,7 @@ import jax
 from jfed import clients, messages
 from jfed._training import _declaration, _influence
 from jfed._training._summands import protection_of
-from jfed.core import Population
+from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment._protections import flows
@@ -33,7 +33,12 @@ def has_client_state(cell: Cell) -> bool:
     """Whether the clients of a cell without a budget remember anything, with any of the values to try."""
     params = jax.eval_shape(cell.model.init, jax.random.key(0))
     variants = (cell.first().with_values(values) for values in cell.programs({**cell.tune, **cell.grid}))
-    return any(client_state.of_clients(jax.eval_shape(one.made().algorithm.init, params)) for one in variants)
+    return any(_may_remember(one.made().algorithm, params) for one in variants)
+
+
+def _may_remember(algorithm: Algorithm, params: Tree) -> bool:
+    """A client in plain Python shows its state only as it runs."""
+    return _declaration.of(algorithm).is_eager or bool(client_state.of_clients(jax.eval_shape(algorithm.init, params)))
 
 
 def exchanges(cell: Cell) -> int:
@@ -212,6 +217,11 @@ def _check_without_budget(cell: Cell, population: Population) -> str:
         return ""
     declaration = _declaration.of(cell.made().algorithm)
     is_secure = bool(protection_of(declaration.parts.summed_as).fewest)
+    if asks_for_secure_sum and declaration.in_python and declaration.round_by == "wrapper":
+        raise ValueError(
+            f"compare(secure_sum=...): no trace shows what the function around the round of {cell.label} reads. Give "
+            "it secure_sum=none."
+        )
     if asks_for_secure_sum and declaration.round_by == "unknown":
         raise ValueError(
             f"compare(secure_sum=...): the round of {cell.label} does not declare that it sums by it. Make the method "

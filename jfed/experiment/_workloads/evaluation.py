@@ -185,7 +185,8 @@ def _by_clients_themselves(by_client: Callable) -> Evaluation:
     def means(state: Tree, examples: Tree, population: Population) -> Means:
         sizes = np.asarray(examples.size if isinstance(examples, Population) else population.size > 0)
         each = by_client(state, examples, population)
-        return {name: np.average(x[sizes > 0], weights=sizes[sizes > 0]) for name, x in each.items()}
+        counts = (sizes > 0) & (np.asarray(population.size) > 0)
+        return {name: np.average(x[counts], weights=sizes[counts]) for name, x in each.items()}
 
     return Evaluation("function", means, by_client)
 
@@ -215,6 +216,8 @@ def _tested(algorithm: Algorithm, declared: declare.Method, values: Mapping[str,
 
 def examples_by_client(tested: Tested, who: Clients) -> str:
     """On which examples `by_client` tests: each client's "training" or "own" test examples, or the "common" ones."""
+    if tested == "function" and not who.have_own_tests:  # clients in plain Python test themselves
+        return "common"
     if tested == "peers" or (tested == "everyone" and not who.have_newcomers):
         return "common"
     return "own" if who.have_own_tests else "training"

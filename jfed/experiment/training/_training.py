@@ -275,7 +275,7 @@ def _train_seed(
     ends = {name: np.array([value], float) for name, value in row.items()}
     summary = {"diverged": bool(diverged(ends) or has_diverged(_with_final_model(parts), state))} | row
     if parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
-        accuracies = parts.evaluation.by_client(state, test, population)["accuracy"]
+        accuracies = parts.evaluation.by_client(state, test, population).get("accuracy", np.nan)
         whose = BY_CLIENT[examples_by_client(parts.evaluation.tested, cell.clients)]
         summary |= fairness(run, accuracies, evaluated_on=whose) if np.isfinite(accuracies).any() else {}
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:

@@ -73,10 +73,13 @@ class Arguments:
         return None if self._call.params is None else self._arrays.shown(self._call.params)
 
     def data_sets(self) -> dict[str, Any]:
-        """The data sets, their arrays and the argument `state`, which no attribute needs to store."""
-        sets = {name: self[name] for name in ("dataset", "test_dataset")}
-        arrays = {f"{name} {i}": x for name in sets for i, x in enumerate(jax.tree.leaves(sets[name].examples))}
-        return sets | arrays | {"state": self.state}
+        """The data sets and the argument `state`, which no attribute needs to store."""
+        return {name: self[name] for name in ("dataset", "test_dataset", "state")}
+
+    def examples(self) -> dict[str, Any]:
+        """The arrays of these data sets. An attribute that is one of them follows the client's examples."""
+        arrays = {name: jax.tree.leaves(self[name].examples) for name in ("dataset", "test_dataset")}
+        return {f"{name} {i}": x for name, leaves in arrays.items() for i, x in enumerate(leaves)}
 
     def own_module(self) -> dict[str, Any]:
         """The model's own module, whose hooks and lambdas a copy in the state shares."""

@@ -59,7 +59,7 @@ class Client:
             raise ValueError(f"{where}(model): a client in Python trains a whole module. Freeze parameters in PyTorch.")
         self.arrays = Arrays(where, model, self.is_torch)
         self._for_torch = datasets.ForTorch(model) if self.is_torch else None
-        self._lacks_cuda = False
+        self._lacks_cuda, self._has_gpu = False, self.is_torch and devices.best().type != "cpu"
         for one in (function, test) if callable(test) else (function,):
             self._check_arguments(one, ("client",) * (one is test))
 
@@ -112,8 +112,7 @@ class Client:
             )
         weights, further, metrics = self._parts(returned)
         weights, first = self._weights(weights, arguments)
-        kept = {name: x for name, x in {_STATE: arguments.state, _ATTRIBUTES: attributes}.items() if x}
-        stored = self._stored(surroundings or self._surroundings(arguments), kept) if kept else None
+        stored = self._stored(arguments, surroundings, attributes)
         further = copied(self.arrays.taken(dict(further), "what a client returns"))
         return Result(weights, first, further, self._numbers(metrics), share, stored, reads_steps)
 
@@ -123,6 +122,8 @@ class Client:
             self._restore_state(arguments)
             return self._numbers(arguments.call(self._test))
         client, _ = self._begun(arguments)
+        if _is_object(client) and not hasattr(client, "fit"):  # PFLlib's server sends the model before each test
+            client.set_parameters(arguments.new_net())
         if callable(self._test):
             return self._numbers(arguments.call(self._test, client=client))
         if _is_of_flower(client):
@@ -138,14 +139,27 @@ class Client:
         returned = arguments.call(self.function)
         returned = getattr(returned, "numpy_client", returned)
         if _is_object(returned):  # PFLlib's constructor calls torch.manual_seed(0), which would repeat every shuffle
-            _torch.seed_generators(arguments["seed"])
+            _torch.seed_generators(arguments["seed"], on_gpus=self._has_gpu)
         if not _is_object(returned) or _is_of_flower(returned):
             return returned, None
+        self._check_constructor(returned)
         surroundings = self._surroundings(arguments, returned)
         if arguments.stored is not None and (attributes := surroundings.restored(arguments.stored, _ATTRIBUTES)):
             vars(returned).clear()
             vars(returned).update(attributes)
         return returned, surroundings
+
+    def _check_constructor(self, made: Any) -> None:
+        """Refuses a value of each round that only the constructor gets, since stored attributes would replace it."""
+        fit = getattr(made, "fit", None)
+        for names in (("net", "weights"), ("context",), ("round",), ("steps",)):
+            given = [name for name in names if _validate.takes(self.function, name)]
+            gets_it = "net" in names if fit is None else any(_validate.takes(fit, name) for name in names)
+            if given and not gets_it:
+                raise _Refused(
+                    f"only its constructor takes `{given[0]}`, and the object keeps the attributes of its first round. "
+                    f"Give it a method `fit` with the argument `{given[0]}`."
+                )
 
     def _restore_state(self, arguments: Arguments) -> None:
         if arguments.stored is not None:
@@ -153,7 +167,7 @@ class Client:
 
     def _surroundings(self, arguments: Arguments, made: Any = None) -> Surroundings:
         """Those of a call, with what the constructor of an object has just `made`."""
-        given = arguments.data_sets() | ({} if made is None else {"object": made})
+        given = arguments.data_sets() | ({} if made is None else {"object": made} | arguments.examples())
         shared = {*map(id, [*given.values(), *self._reached])} - {id(None)}
         attributes = {f"object.{name}": x for name, x in getattr(made, "__dict__", {}).items()}
         return Surroundings(given | arguments.own_module() | attributes, shared, self._classes, self._by_name)
@@ -164,9 +178,10 @@ class Client:
         layers = [type(layer) for one in members for layer in origin_of(one).module.modules()]
         return [kind for kind in [*layers, *self._reached] if isinstance(kind, type) and _variables.is_users(kind)]
 
-    def _stored(self, surroundings: Surroundings, kept: dict[str, dict]) -> Stored:
+    def _stored(self, arguments: Arguments, of_object: Surroundings | None, attributes: dict) -> Stored | None:
         try:
-            return surroundings.stored(kept)
+            stored = self._surroundings(arguments).stored({_STATE: arguments.state}) if arguments.state else {}
+            return stored | (of_object.stored({_ATTRIBUTES: attributes}) if of_object and attributes else {}) or None
         except _snapshots.NotStorable as error:
             raise _Refused(
                 f"its {error}, so a checkpoint cannot store it. Keep its arrays instead, make it once outside the "
@@ -217,6 +232,7 @@ class Client:
                 _torch.generators_seeded(call.seed),
                 devices.without_cuda() if self._lacks_cuda else contextlib.nullcontext(),
             ):
+                _torch.seed_generators(call.seed, on_gpus=self._has_gpu)
                 return function(call)
         except _Refused as refusal:
             raise _validate.RefusedCode(f"{self._where}: client {call.id} is refused in {when}: {refusal}") from None

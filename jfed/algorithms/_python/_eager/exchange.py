@@ -67,7 +67,7 @@ class EagerClients(Clients):
 
     def _run(self, call: str, task: Task, program_for: Callable, params: Any, context: Any, slot: Slot) -> Asked:
         """Lets a client train, unless it is absent; what its program is sent is then its result."""
-        params, context = (x(slot.id) if _is_by_id(x) else x for x in (params, context))
+        params, context = (x(slot.id) if is_function(x) else x for x in (params, context))
         down: dict[str, Any] = {
             "model": tree.nbytes(params),
             "down": tree.nbytes(params) + self._bytes_of(call, context),
@@ -117,6 +117,14 @@ class EagerClients(Clients):
                 "client in Python does not read them",
                 "Give it the argument `steps`",
             )
+        is_changed = attacks or (task.compressed and "uplink" in method.options)
+        if is_changed and params is not None and result.weights is not None and result.first is None:
+            messages.warn(
+                messages.DoubtfulTraining,
+                f"{method.where}: a client returns weights of other names or shapes than it was sent, so no uplink or "
+                "attack acts on their change",
+                "Return the same weights, and anything else among the further arrays",
+            )
         if attacks and result.first is not None:
             result = result._replace(
                 weights=_arrays.copied(attack.weights(shared, client, result.first, result.weights))
@@ -154,7 +162,8 @@ class EagerClients(Clients):
         reply = super()._reply(task, asked, result._replace(sums=sums), uplinks, places)
         if reply is not None:
             reply._metrics = own.metrics
-            reply.weight *= 1.0 if self._allowance.is_private or self._method.summed else own.share
+            is_bounded = self._allowance.is_private or getattr(self._method.summed, "encodes", False)
+            reply.weight *= 1.0 if is_bounded else own.share
             self.stored[STATES].pop(asked.slot.id, None)
             self.stored[STATES].update({} if own.stored is None else {asked.slot.id: own.stored})
         return reply
@@ -208,7 +217,8 @@ def _poisoned(attack: Any, work: ClientWork, shared: Shared, client: Cohort, row
     return datasets.by_chunks(poisoned, rows, _marks.of(work.steps).local_steps.batch_size or 32)
 
 
-def _is_by_id(value: Any) -> bool:
+def is_function(value: Any) -> bool:
+    """Whether what a server sends is to be called; a module is not."""
     return callable(value) and not hasattr(value, "state_dict")
 
 

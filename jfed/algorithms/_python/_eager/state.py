@@ -78,14 +78,10 @@ class _Encoder(_snapshots.Encoder):
         tensors = {path: x for path, x in surroundings.values.items() if _torch.is_a(x, "Tensor")}
         changed = {path for path, x in tensors.items() if path.startswith(_OF_DATA) and x._version}  # in place
         self._paths = {id(x): path for path, x in surroundings.values.items() if path not in changed}
-        examples = {path: x for path, x in tensors.items() if path.startswith(_OF_DATA) and path not in changed}
-        self._examples = {_memory_of(x): path for path, x in examples.items() if x.numel()}
 
     def _of_object(self, value: Any, path: str) -> list | None:
         if id(value) in self._paths:
             return ["given", self._paths[id(value)]]
-        if _torch.is_a(value, "Tensor") and _memory_of(value) in self._examples and not value.requires_grad:
-            return ["view", self._examples[_memory_of(value)], [*value.shape], value.stride(), value.storage_offset()]
         if _torch.is_a(value, "Tensor"):
             is_parameter, is_trained = _torch.is_a(value, "nn.Parameter"), value.requires_grad and value.is_leaf
             return ["of torch", self._of_array(value), str(value.device), is_parameter, is_trained]
@@ -116,9 +112,6 @@ class _Decoder(_snapshots.Decoder):
         match node:
             case ["given", path]:
                 return self._surroundings.values.get(path)
-            case ["view", path, *place]:
-                examples = self._surroundings.values.get(path)
-                return None if examples is None else examples.as_strided(*place)
             case ["of torch", array, device, is_parameter, is_trained]:
                 tensor = super()._made(array).to(_available(device))
                 return (
@@ -154,11 +147,6 @@ class _Decoder(_snapshots.Decoder):
                 "of the method's file, as it was when the run began."
             )
         return found
-
-
-def _memory_of(tensor: Any) -> tuple | None:
-    """What a tensor has in common with its views."""
-    return (tensor.untyped_storage().data_ptr(), tensor.dtype) if tensor.layout == _torch.package().strided else None
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:

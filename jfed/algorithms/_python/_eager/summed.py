@@ -22,7 +22,11 @@ OPTIONS = "summed_as", "normalise_by", "server"
 
 
 class Summed:
-    """The round of `federated` for clients that bring their trained model as their `state`."""
+    """The round of `federated` for clients that bring their trained model as their `state`.
+
+    Attributes:
+      encodes: whether it has a summation, whose bounds rest on the sampler's weights.
+    """
 
     def __init__(self, where: str, work: ClientWork, options: dict[str, Any]):
         """`options` are those of `federated`."""
@@ -34,6 +38,7 @@ class Summed:
 
         handing = ClientWork(work.steps, lambda *_: (), lambda *_: (), finish)
         self._where, self.method = where, federated(handing, **options | {"client_map": lanes(1)})
+        self.encodes = "summed_as" in options
         self._checked = set[str | None]()  # the labels of noise
         self._bytes = dict[int, int]()
 
