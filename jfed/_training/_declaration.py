@@ -89,6 +89,10 @@ UPDATE = Message("their updates", up=_measured_up, summed=True)
 """What passes through the uplink; by default the arrays that the uplink or the summation makes."""
 
 
+TESTED_EXAMPLES = "examples tested"
+"""Among the results of `Declaration.tests_itself`, how much each client counts."""
+
+
 class Parts(NamedTuple):
     """The options of a method that its declaration must fit."""
 

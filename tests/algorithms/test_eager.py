@@ -232,7 +232,8 @@ def test_an_exception_names_client_and_round_and_begins_in_the_users_code():
         (lambda model: model, WORK, "`model` is unknown. Choose among weights, dataset"),
         (lambda net: net, WORK, "`net` needs a model of models.from_torch"),
         (lambda weights: None, WORK, "client 0 is refused in round 1: it returns None. Return its weights"),
-        (lambda weights: (weights, {"mean": 1.0}), WORK, "further arrays, which its server would ignore"),
+        (lambda weights: (weights, {"mean": 1.0}), WORK, "returns further arrays, which its server cannot average"),
+        (lambda weights: [weights["head"]["b"]], WORK, "returns weights of another number, name or shape"),
         (lambda weights, state: state.update(file=open) or weights, WORK, "`state`.'file'. is a builtin"),
     ],
 )

@@ -40,3 +40,24 @@ def test_a_numpy_client_gives_the_model_of_flowers_fedavg(made):
         expected = aggregate([reply[:2] for reply in replies])
     np.testing.assert_allclose(np.hstack(jax.tree.leaves(state.params)), np.hstack(expected), atol=1e-6)
     assert log["terms"]["mse"].shape == (3,)
+
+
+def test_a_client_that_tests_no_example_does_not_count():
+    class Testing(Client):
+        def fit(self, parameters, config):
+            return parameters, 1, {}
+
+        def evaluate(self, parameters, config):
+            return (0.0, 0, {"accuracy": 0.0}) if self.is_first else (0.5, 3, {"accuracy": 1.0})
+
+    def ours(work, **options):
+        def client(id):
+            made = Testing(X, X)
+            made.is_first = id == 0
+            return made
+
+        return algorithms.eager(client, work, test=True, **options)
+
+    table = {"x": X, "y": (X[:, 0] > 0).astype(np.int32)}
+    result = run.compare([ours], "logistic_regression", table, 0.3, num_clients=3, rounds=1, seeds=1, out=None)
+    assert result.final("ours")[0] == 1.0

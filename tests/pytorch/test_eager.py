@@ -289,3 +289,24 @@ def test_a_state_keeps_changed_examples_and_objects_with_empty_slots():
 
     stored = trained(algorithms.eager(client, work, model)).at_clients.value["states of clients"]
     assert sorted(stored) == [0, 1, 2]
+
+
+def test_hooks_and_closures_of_a_constructor_act_on_the_restored_module_in_every_round():
+    model, work = model_and_work()
+
+    class Client:
+        def __init__(self, net):
+            self.net, self.call = net, lambda x: net(x)
+            net.head.weight.register_hook(torch.zeros_like)
+            net.head.register_forward_hook(lambda layer, inputs, output: output / 2)
+
+        def fit(self, weights, dataset):
+            self.net.load_state_dict(weights)
+            one_epoch(self.call, DataLoader(dataset, BATCH), torch.optim.SGD(self.net.parameters(), RATE))
+            return self.net
+
+    kept, anew = (
+        trained(algorithms.eager(client, work, model)).params
+        for client in (Client, lambda net, weights, dataset: Client(net).fit(weights, dataset))
+    )
+    jax.tree.map(np.testing.assert_array_equal, kept, anew)

@@ -62,10 +62,10 @@ class Clients:
       slots: the size of its cohort.
       reported: those that have sent a message so far.
       time: the simulated time, and the replies that are on their way.
-      has_further_arrays: whether a client in plain Python has sent any beside its weights.
+      unaveraged: what a client in plain Python has sent that no mean of models takes; "" for nothing.
     """
 
-    has_further_arrays = False
+    unaveraged = ""
 
     def __init__(
         self, method: Method, params: Tree, first: Tree, stored: dict, cohort: Cohort, key: jax.Array, round: int

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _torch, _validate
+from jfed import _torch, _validate, messages
 from jfed._cpu import _cores
 from jfed._training import _exchanges, _keys
 from jfed._user_code import _python_state
@@ -244,12 +244,12 @@ class PythonServer(Server):
             mean = _on_device.mean(list(map(without_reading, replies)), weights)
             if mean is not None:
                 return self._shown(mean, replies[0])
-        messages = [method.arrays.taken(reply.message, "a message") for reply in replies]
-        if len({_arrays.shapes(message, with_dtypes=False) for message in messages}) > 1:
+        arrays = [method.arrays.taken(reply.message, "a message") for reply in replies]
+        if len({_arrays.shapes(message, with_dtypes=False) for message in arrays}) > 1:
             raise ValueError(f"{method.where}: server.mean gets messages of different shapes. Average each kind apart.")
-        if method.aggregator.defence is None or (_shares.has_shares(messages[0]) and not method.aggregator.is_robust):
-            return self._shown(_aggregation.mean(messages, weights), replies[0])
-        rows = [_aggregation.Row(x.id, w, m, x._starts) for x, w, m in zip(replies, weights, messages, strict=True)]
+        if method.aggregator.defence is None or (_shares.has_shares(arrays[0]) and not method.aggregator.is_robust):
+            return self._shown(_aggregation.mean(arrays, weights), replies[0])
+        rows = [_aggregation.Row(x.id, w, m, x._starts) for x, w, m in zip(replies, weights, arrays, strict=True)]
         key = jax.random.fold_in(self.key, self._aggregations) if self._aggregations else self.key
         mean, self._aggregated = method.aggregator.aggregated(
             rows, self._aggregated, self._params, key, self.round, self._clients.slots
@@ -265,11 +265,15 @@ class PythonServer(Server):
             after = self._clients.summed(self._aggregated, replies)
             self._aggregated = after._replace(params=())
             return after.params
-        if self._clients.has_further_arrays:
+        if self._clients.unaveraged:
             raise ValueError(
-                f"{self._python.where}: a client returns further arrays, which its server would ignore. Write the "
-                "server with in_python(round, ..., client=), or return numbers to log as its metrics."
+                f"{self._python.where}: {self._clients.unaveraged}, which its server cannot average. Return the "
+                "weights, or a part of them by name; or write the server with in_python(round, ..., client=)."
             )
+        if replies and not any(reply.weight for reply in replies):
+            what = f"{self._python.where}: all clients of a round report 0 examples, so the model stays as it is"
+            messages.warn(messages.DoubtfulTraining, what, "Let them return the number on which they have trained")
+            return params
         mean = self.mean(replies)
         return params | mean if isinstance(params, dict) and isinstance(mean, dict) else mean
 
@@ -282,10 +286,10 @@ class PythonServer(Server):
         replies = self._clients.exchange(call, task, slots, sent, waiting)
         if aggregator.has_attack and task.compressed and replies:
             rows = [_aggregation.Row(reply.id, reply.weight, reply.message, reply._starts) for reply in replies]
-            messages, self._aggregated = aggregator.attacked(
+            attacked, self._aggregated = aggregator.attacked(
                 rows, self._aggregated, self._params, self.key, self.round, self._clients.slots
             )
-            for reply, message in zip(replies, messages, strict=True):
+            for reply, message in zip(replies, attacked, strict=True):
                 reply.message = message
         for reply in replies:
             if not isinstance(without_reading(reply), _on_device.Unread):

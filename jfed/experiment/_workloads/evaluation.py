@@ -179,14 +179,16 @@ def of_metrics(
     return Evaluation(tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None)
 
 
-def _by_clients_themselves(by_client: Callable) -> Evaluation:
-    """The evaluation by clients in plain Python; each counts by its test examples."""
+def _by_clients_themselves(test: Callable) -> Evaluation:
+    """The evaluation by clients in plain Python; each counts by the examples that it has tested."""
 
-    def means(state: Tree, examples: Tree, population: Population) -> Means:
-        sizes = np.asarray(examples.size if isinstance(examples, Population) else population.size > 0)
-        each = by_client(state, examples, population)
-        counts = (sizes > 0) & (np.asarray(population.size) > 0)
-        return {name: np.average(x[counts], weights=sizes[counts]) for name, x in each.items()}
+    def means(*arguments: Any) -> Means:
+        each = test(*arguments)
+        sizes = each.pop(_declaration.TESTED_EXAMPLES)
+        return {name: np.average(x[sizes > 0], weights=sizes[sizes > 0]) for name, x in each.items()}
+
+    def by_client(*arguments: Any) -> Means:
+        return {name: x for name, x in test(*arguments).items() if name != _declaration.TESTED_EXAMPLES}
 
     return Evaluation("function", means, by_client)
 

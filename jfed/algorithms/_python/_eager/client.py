@@ -12,6 +12,7 @@ import numpy as np
 
 from jfed import _torch, _validate, messages
 from jfed._storage import _snapshots
+from jfed._training import _declaration
 from jfed._user_code import _variables
 from jfed.algorithms._python._arrays import Arrays, copied
 from jfed.algorithms._python._eager import datasets, devices
@@ -127,8 +128,8 @@ class Client:
         if callable(self._test):
             return self._numbers(arguments.call(self._test, client=client))
         if _is_of_flower(client):
-            loss, _, metrics = client.evaluate(arguments.as_list(), {})
-            return self._numbers({"loss": loss} | metrics)
+            loss, count, metrics = client.evaluate(arguments.as_list(), {})
+            return self._numbers({"loss": loss} | metrics | {_declaration.TESTED_EXAMPLES: count})
         if hasattr(client, "evaluate"):
             return self._numbers(arguments.call(client.evaluate))
         raise _Refused("it has no method `evaluate`. Give a function as `test`.")
@@ -184,8 +185,8 @@ class Client:
             return stored | (of_object.stored({_ATTRIBUTES: attributes}) if of_object and attributes else {}) or None
         except _snapshots.NotStorable as error:
             raise _Refused(
-                f"its {error}, so a checkpoint cannot store it. Keep its arrays instead, make it once outside the "
-                "client, or return the object that holds it."
+                f"its {error}, so a checkpoint cannot store it. Keep its arrays instead, or make it outside the "
+                "client or in the constructor of a class."
             ) from None
 
     def _parts(self, returned: Any) -> tuple[Any, Mapping, Mapping]:
@@ -234,7 +235,7 @@ class Client:
             ):
                 _torch.seed_generators(call.seed, on_gpus=self._has_gpu)
                 return function(call)
-        except _Refused as refusal:
+        except (_Refused, _snapshots.NotStorable) as refusal:
             raise _validate.RefusedCode(f"{self._where}: client {call.id} is refused in {when}: {refusal}") from None
         except messages.JfedWarning:
             raise

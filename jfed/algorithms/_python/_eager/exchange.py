@@ -77,7 +77,9 @@ class EagerClients(Clients):
         if slot.id not in self._results:
             self._results[slot.id] = self._trained(task, slot, params, context)
         result = self._results[slot.id]
-        self.has_further_arrays |= bool(result.further)
+        if result.further or result.first is None:
+            what = "further arrays" if result.further else "weights of another number, name or shape than it was sent"
+            self.unaveraged = f"client {slot.id} returns {what}"
         sent = Sent(() if result.first is None else result.first, _handed(result))
         is_compressed = task.compressed and "uplink" in self._method.options
         if not is_compressed:

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 
 from jfed._storage import _snapshots
+from jfed._training._declaration import TESTED_EXAMPLES
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._eager import datasets
 from jfed.algorithms._python._eager.arguments import Call
@@ -33,11 +34,14 @@ def of_clients(method: Method, state: Tree, examples: Tree, population: Populati
     round, stored, found = int(now.round), now.at_clients.value.get(STATES, {}), dict[int, dict[str, float]]()
     for i, size in enumerate(np.asarray(population.size).tolist()):
         test_rows = _rows(examples, i)
-        if size and len(jax.tree.leaves(test_rows)[0]):
+        if size and (count := len(jax.tree.leaves(test_rows)[0])):
             seed = int(np.random.SeedSequence([int(now.seed), round, i]).generate_state(1)[0])
             given = i, round, method.steps_of(size), seed, params, now.first, params, None, _rows(population, i)
-            found[i] = method.client.tested(Call(*given, stored.get(i), test_rows))
-    names = dict.fromkeys(name for own in found.values() for name in own)
+            own = {TESTED_EXAMPLES: count} | method.client.tested(Call(*given, stored.get(i), test_rows))
+            found |= {i: own} if own[TESTED_EXAMPLES] else {}
+    names = dict.fromkeys([TESTED_EXAMPLES, *(name for own in found.values() for name in own)])
+    if len(names) == 1:
+        raise ValueError(f"{method.where}(test): no client has a metric of any example. Let them test on test_dataset.")
     return {name: np.array([found.get(i, {}).get(name, np.nan) for i in range(len(population.size))]) for name in names}
 
 

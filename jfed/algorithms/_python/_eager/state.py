@@ -2,7 +2,8 @@
 
 Beside all that a `Snapshot` holds, it takes the objects of PyTorch, scikit-learn and the user apart into their
 attributes, and makes them again without calling their code. What a client is given anew in each round, and whatever
-else its constructor has made that cannot be stored, is named by its *path* among these.
+else its constructor has made that cannot be stored, is named by its *path* among these. The objects that a
+constructor has made get their stored contents in place, since hooks and closures may hold them.
 """
 
 import collections
@@ -25,6 +26,7 @@ Stored = dict[str, tuple[str, list[Any]]]
 
 _LIBRARIES = "torch", "torchvision", "timm", "sklearn", "argparse"
 _OF_DATA = "dataset "  # begins the paths of the arrays of a client's examples
+_FILLED = list, dict, collections.OrderedDict, collections.defaultdict
 _PLAIN = str | bytes | int | float | np.ndarray | np.generic | jax.Array | None
 
 
@@ -33,6 +35,7 @@ class Surroundings:
 
     Attributes:
       values: those that are not stored, by their paths.
+      made: all others.
       classes: the user's, which no module need have.
     """
 
@@ -41,6 +44,7 @@ class Surroundings:
         self._shared = shared
         reached = list(self._walked(roots))
         self.values = {path: x for path, x in reached if id(x) in shared or not _is_storable(x)}
+        self.made = {path: x for path, x in reached if path not in self.values}
         self.values |= {name: x for name, x in named.items() if not (isinstance(x, _PLAIN) or _is_storable(x))}
         self.classes = [*classes, *{type(x) for _, x in reached if _variables.is_users(type(x))}]
 
@@ -54,7 +58,7 @@ class Surroundings:
         return stored
 
     def restored(self, stored: Stored, name: str) -> dict[str, Any]:
-        """Makes one of these dicts again; None stands for what these surroundings lack."""
+        """Makes one of these dicts again; without any surroundings, None stands for their values."""
         if name not in stored:
             return {}
         outline, arrays = stored[name]
@@ -79,9 +83,18 @@ class _Encoder(_snapshots.Encoder):
         changed = {path for path, x in tensors.items() if path.startswith(_OF_DATA) and x._version}  # in place
         self._paths = {id(x): path for path, x in surroundings.values.items() if path not in changed}
 
+        self._made = {id(x): path for path, x in surroundings.made.items()}
+
     def _of_object(self, value: Any, path: str) -> list | None:
         if id(value) in self._paths:
             return ["given", self._paths[id(value)]]
+        if id(value) in self._made and (type(value) in _FILLED or _is_open(value) or _torch.is_a(value, "Tensor")):
+            return ["into", self._made[id(value)], self._of_own(value, path) or self._of_container(value, path)]
+        if _torch.is_a(value, "Tensor") and value._backward_hooks:
+            raise _snapshots.NotStorable(f"{path} is a tensor with a hook that no constructor has registered")
+        return self._of_own(value, path)
+
+    def _of_own(self, value: Any, path: str) -> list | None:
         if _torch.is_a(value, "Tensor"):
             is_parameter, is_trained = _torch.is_a(value, "nn.Parameter"), value.requires_grad and value.is_leaf
             return ["of torch", self._of_array(value), str(value.device), is_parameter, is_trained]
@@ -111,7 +124,9 @@ class _Decoder(_snapshots.Decoder):
     def _made(self, node: list) -> Any:
         match node:
             case ["given", path]:
-                return self._surroundings.values.get(path)
+                return self._given(path)
+            case ["into", path, contents]:
+                return _filled(self._surroundings.made.get(path), self._made(contents))
             case ["of torch", array, device, is_parameter, is_trained]:
                 tensor = super()._made(array).to(_available(device))
                 return (
@@ -139,6 +154,12 @@ class _Decoder(_snapshots.Decoder):
                 return instance
         return super()._made(node)
 
+    def _given(self, path: str) -> Any:
+        values = self._surroundings.values
+        if values and path not in values:
+            raise _snapshots.NotStorable(f"state holds {path}, which its constructor has not made this time")
+        return values.get(path)
+
     def _found(self, module: str, name: str) -> Any:
         found = _snapshots.class_named(module, name, self._surroundings.classes)
         if found is None or not _is_of_known_code(found):
@@ -149,19 +170,43 @@ class _Decoder(_snapshots.Decoder):
         return found
 
 
+def _filled(target: Any, value: Any) -> Any:
+    """An object of the constructor with the contents of a stored one; the latter if they are of other kinds."""
+    if isinstance(target, dict) and isinstance(value, dict) or type(target) is list is type(value):
+        target.clear()
+        target.update(value) if isinstance(target, dict) else target.extend(value)
+    elif type(target) is not type(value):
+        return value
+    elif _torch.is_a(target, "Tensor"):
+        if not target.is_leaf or target.dtype != value.dtype:
+            return value
+        target.requires_grad_(value.requires_grad).data = value.data
+    else:
+        counting = {name: x for name, x in vars(target).items() if name not in _attributes(target)}
+        vars(target).clear()
+        vars(target).update(counting | vars(value))
+    return target
+
+
 def _parts(value: Any) -> list[tuple[Any, Any]]:
     """What a container or an open object holds, by names that are the same in each call."""
     if isinstance(value, Mapping):
-        return [(key if isinstance(key, str | int) else place, x) for place, (key, x) in enumerate(value.items())]
+        return [(key if isinstance(key, str) else place, x) for place, (key, x) in enumerate(value.items())]
     if isinstance(value, list | tuple):
         return list(enumerate(value))
     return list(_attributes(value).items()) if _is_open(value) else []
 
 
 def _attributes(value: Any) -> dict[str, Any]:
-    """A scheduler puts a counting wrapper in place of its optimizer's `step`, which only serves a warning."""
-    is_optimizer = _torch.is_a(value, "optim.Optimizer")
-    return {name: x for name, x in vars(value).items() if not (is_optimizer and name == "step")}
+    """Those of an object, without what its library makes again."""
+    attributes = dict(vars(value))
+    if _torch.is_a(value, "optim.Optimizer"):  # a scheduler's counting wrapper, which only serves a warning
+        attributes.pop("step", None)
+    if _torch.is_a(value, "utils.data.DataLoader"):  # its workers
+        attributes["_iterator"] = None
+    if type(value).__module__.startswith("sklearn."):  # each fit sets it
+        attributes.pop("_loss_function_", None)
+    return attributes
 
 
 def _is_storable(value: Any) -> bool:
