@@ -21,7 +21,7 @@ import numpy as np
 
 from jfed import _validate
 from jfed._training import _labels
-from jfed.data import _dirichlet
+from jfed.data import _dirichlet, _label_owners
 from jfed.data._checks import as_array, native, numpy_generator, unmasked
 
 
@@ -90,17 +90,31 @@ def similarity(key: jax.Array, labels: Any, *, num_clients: int, similarity: flo
     return owner
 
 
-def classes(key: jax.Array, labels: Any, *, num_clients: int, classes_per_client: int) -> np.ndarray:
+def classes(
+    key: jax.Array, labels: Any, *, num_clients: int, classes_per_client: int, as_in_0_7: bool = False
+) -> np.ndarray:
     """Gives each client a fixed number of random labels, and divides the rows of a label equally among its owners.
 
-    This is the partition `#C = k` of Li et al. 2022, section 4.1, with k = `classes_per_client` of 1, 2 and 3. As in
-    their published code, each label first goes to N / K clients, and the remaining places are random. In that code a
-    label may still have no owner, and its rows are lost; here every label has one.
+    This is the partition `#C = k` of NIID-Bench (Li et al. 2022, section 4.1). As in its code, client i has the label
+    of rank i mod K, and k - 1 random others. That code fails if a label has no owner, and gives empty shares if a label
+    has more owners than rows; here random clients then exchange a label. PFLlib's `pat` is another partition, in which
+    a label always comes with the same others.
 
     Guarantees:
       * Every row has an owner, and every client has k labels with at least one row each.
       * If labels have too few rows for that, a client has fewer labels, but at least one; never more.
       * The rows of a label are divided so that two owners differ by at most one row.
+
+    Args:
+      key: a random key.
+      labels: [E] integers.
+      num_clients: N.
+      classes_per_client: k; NIID-Bench takes 1, 2 and 3.
+      as_in_0_7: draws the partition of jfed 0.7 and earlier, to continue runs that began with it. Its labels fall into
+        about k groups, and a client seldom has two of one group.
+
+    Returns:
+      The owner of each row, [E] int32.
 
     >>> labels = np.repeat(np.arange(4), 6)
     >>> owner = classes(jax.random.key(0), labels, num_clients=6, classes_per_client=2)
@@ -121,15 +135,17 @@ def classes(key: jax.Array, labels: Any, *, num_clients: int, classes_per_client
             "many owners; use more clients or more classes for each."
         )
     rng = numpy_generator("classes", key)
-    # How many clients own each label: no more than it has rows.
-    most = np.minimum(count, num_clients)
-    owners = np.minimum(most, max(num_clients // count.size, 1))
-    pairs = min(num_clients * classes_per_client, int(most.sum()))
-    owners += rng.multivariate_hypergeometric(most - owners, pairs - int(owners.sum()), method="marginals")
+    on_former_draw = _label_owners.ON_FORMER_DRAW.get()
+    if on_former_draw and not as_in_0_7:
+        on_former_draw()
+    if as_in_0_7 or on_former_draw:
+        shuffled, owners = _label_owners.as_in_0_7(rng, count, num_clients, classes_per_client)
+    else:
+        shuffled = rng.permutation(labels.size)
+        owners = _label_owners.as_in_niid_bench(rng, count, num_clients, classes_per_client)
     owner = np.empty(labels.size, np.int32)
-    shuffled = rng.permutation(labels.size)
     by_label = np.split(shuffled[np.argsort(label[shuffled], kind="stable")], np.cumsum(count)[:-1])
-    for rows, clients in zip(by_label, _owners_of_labels(rng, owners, num_clients), strict=True):
+    for rows, clients in zip(by_label, owners, strict=True):
         owner[rows] = np.resize(clients, rows.size)
     return owner
 
@@ -326,25 +342,6 @@ def _check(where: str, num_examples: int, num_clients: int, each: int, name: str
             f"{where}({what}num_clients={num_clients}): {num_clients} clients of at least {each} make more than the "
             f"{num_examples} rows there are; use fewer clients{f' or a smaller {name}' if each > 1 else ''}."
         )
-
-
-def _owners_of_labels(rng: np.random.Generator, owners: np.ndarray, num_clients: int) -> list[np.ndarray]:
-    """Draws different clients [owners[j]] for each label j, with nearly equal numbers of labels per client.
-
-    Labels in random order take clients from a queue, which holds one random order of all clients after another. If an
-    order ends within a label, the label continues with clients of the next order that it does not have yet. So two
-    clients' numbers of labels differ by at most one.
-    """
-    chosen: list[np.ndarray] = [np.empty(0, int)] * owners.size
-    queue = rng.permutation(num_clients)
-    for j in rng.permutation(owners.size):
-        taken, queue = np.split(queue, [owners[j]])
-        if (short := owners[j] - taken.size) > 0:
-            queue = rng.permutation(num_clients)
-            new = np.flatnonzero(np.isin(queue, taken, invert=True))[:short]
-            taken, queue = np.concatenate([taken, queue[new]]), np.delete(queue, new)
-        chosen[j] = rng.permutation(taken)
-    return chosen
 
 
 def _apportion(rng: np.random.Generator, shares: np.ndarray, total: int) -> np.ndarray:

@@ -218,7 +218,7 @@ def compare(
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         is_dry = _dry_run.is_asked(options.get("dry_run"))
         resumed = target.folder if target.resumes and not _is_on(options, "retrain_changed") else None
-        with _serving(design, options, target) as sites:
+        with _released.partitions_of_comparison(target), _serving(design, options, target) as sites:
             workloads = _planning.workloads_of(
                 design, options, resumed, validates=validates, is_dry=is_dry, sites=sites
             )

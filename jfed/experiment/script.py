@@ -25,7 +25,7 @@ from jfed._distributed import _processes
 from jfed._storage import _cache, _files
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
-from jfed.experiment import _joining, _parser
+from jfed.experiment import _joining, _parser, _released
 from jfed.experiment._released import _over_cells_folders, _over_seeds_folders
 from jfed.experiment.comparing import compare as _compare
 from jfed.experiment.folder import _config, _single_seed, _stored_options
@@ -152,7 +152,8 @@ def cli(
         try:
             with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
                 _COMMAND.set(_Command(given, doubts, _parser.names_in(arguments), flags))
-                main(given)
+                with _released.partitions_of_script(_files.stored(given.out) if given.resume and given.out else None):
+                    main(given)
         finally:
             _COMMAND.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):

@@ -236,28 +236,24 @@ def test_clients_never_have_more_classes_than_asked_for_nor_none(counts, num_cli
     assert held.min() >= 1 and held.max() <= k and np.ptp(held) <= 1 and (not enough or held.min() == k)
 
 
-def test_classes_favour_no_client_no_label_and_no_pair():
-    labels = np.repeat(np.arange(5), 100)
-    held = np.zeros((10, 5))
-    pairs = np.zeros((5, 5))
+def test_client_i_has_the_label_of_rank_i_mod_k_and_no_other_is_favoured():
+    labels, held = np.repeat(np.arange(5), 100), np.zeros((10, 5))
     for seed in range(200):
-        owner = partition.classes(jax.random.key(seed), labels, num_clients=10, classes_per_client=2)
-        has = np.zeros((10, 5))
-        has[owner, labels] = 1
-        held += has
-        pairs += has.T @ has
-    # A client holds a label with probability 2/5, two given labels with 1/10.
-    assert np.all(np.abs(held - 80) < 4 * np.sqrt(200 * 0.4 * 0.6))
-    assert np.all(np.abs(pairs[~np.eye(5, dtype=bool)] - 200) < 4 * np.sqrt(2000 * 0.1 * 0.9) * np.sqrt(10))
-    assert (
-        len(
-            {
-                tuple(np.bincount(partition.classes(jax.random.key(s), labels, num_clients=10, classes_per_client=2)))
-                for s in range(5)
-            }
-        )
-        > 1
-    )
+        held[partition.classes(jax.random.key(seed), 3 * labels - 7, num_clients=10, classes_per_client=3), labels] += 1
+    is_first = np.arange(10)[:, None] % 5 == np.arange(5)
+    assert np.all(held[is_first] == 200) and np.all(np.abs(held[~is_first] - 100) < 4 * np.sqrt(200 / 4))
+
+
+def test_classes_keep_their_guarantees_where_labels_lack_owners_or_rows():
+    rng = np.random.default_rng(0)
+    for seed in range(600):
+        count = rng.choice([1, 2, 3, 5, 20], rng.integers(2, 9))
+        labels, k = np.repeat(np.arange(count.size), count), int(rng.integers(1, count.size + 1))
+        num_clients = int(rng.integers(-(-count.size // k), min(labels.size, 12) + 1))
+        owner = partition.classes(jax.random.key(seed), labels, num_clients=num_clients, classes_per_client=k)
+        held = np.bincount(np.unique([owner, labels], axis=1)[0], minlength=num_clients)
+        assert held.sum() == min(num_clients * k, np.minimum(count, num_clients).sum())
+        assert np.ptp(held) <= 1 and 1 <= held.min() and held.max() <= k
 
 
 def test_a_class_of_few_rows_has_no_more_owners_than_rows():

@@ -7,6 +7,7 @@ from typing import Any
 
 from jfed import _validate, data, messages
 from jfed._storage import _files
+from jfed.core import Population
 from jfed.data import _corpus, _splits
 from jfed.data._corpus import _documents
 from jfed.experiment._workloads.data.reading import reader_options
@@ -45,8 +46,12 @@ def other_readings(stored: Description, cell: Cell) -> str:
     """A sentence on the option that reads data like the cell's as an earlier release did, if there is one."""
     if isinstance(cell.workload, NextWords) and cell.workload.has_own_texts:
         return "If the runs kept phrases without spaces as words, read the texts with characters=False."
-    if stored.format > 2:
-        return ""
+    is_drawn_before = stored.former_classes is None and isinstance(cell.workload.clients.train, Population)
+    of_partition = "If partition.classes has drawn the clients, give it as_in_0_7=True." * is_drawn_before
+    return " ".join(filter(None, [_of_former_readers(cell) if stored.format <= 2 else "", of_partition]))
+
+
+def _of_former_readers(cell: Cell) -> str:
     examples = cell.workload.clients.first_examples()
     dimensions = getattr(examples.get("x"), "ndim", 0) if isinstance(examples, dict) else 0
     return {

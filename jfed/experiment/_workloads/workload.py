@@ -131,6 +131,7 @@ class Origin(NamedTuple):
     is_by_seed: bool = False  # whether each seed has its own
     config: Mapping[str, Any] = {}  # of the cell that has trained it, if that is known
     same_test: bool = False  # as in the `Clients` of that cell
+    former_classes: bool = False  # whether that cell may have the `partition.classes` of 0.7
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)

@@ -146,6 +146,7 @@ def read_cell(folder: Path) -> Description | None:
             blueprint=Blueprint(**about["blueprint"]),
             key=tuple(about["key"]),
             accepted=tuple(about.get("accepted", ())),
+            former_classes=about.get("former_classes"),
         )
     except _files.MISFIT as error:
         raise ValueError(

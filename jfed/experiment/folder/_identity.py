@@ -29,7 +29,7 @@ from jfed import _machine, _xla_cpu
 from jfed._distributed import _processes
 from jfed._storage import _formats
 from jfed._user_code import _variables
-from jfed.experiment import _described, registry
+from jfed.experiment import _described, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -77,6 +77,16 @@ class Description(NamedTuple):
     blueprint: Blueprint | None = None
     key: tuple[str, str] | None = None
     accepted: tuple[str, ...] = ()  # changes with which the user has continued the runs
+    former_classes: bool | None = None  # whether `partition.classes` draws as in 0.7; None in the folders of up to 0.7
+
+    @property
+    def may_have_former_classes(self) -> bool:
+        """Whether its clients may be those of the `partition.classes` of 0.7, which a user's function may call too."""
+        if self.former_classes is not None:
+            return self.former_classes
+        partition = str(self.config.get("partition", "")).lower()
+        is_function = " " in partition or _spelling.has_own(partition)  # a function's name comes with a checksum
+        return "classes" in partition or is_function or bool(self.fingerprint.clients)
 
 
 def values_of(cell: Cell) -> Values:

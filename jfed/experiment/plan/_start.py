@@ -13,6 +13,7 @@ import numpy as np
 from jfed import _unread, messages, tree
 from jfed._storage import _files
 from jfed.core import Tree
+from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _described, kept
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import encoding
@@ -73,6 +74,7 @@ def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> W
     origin = Origin(name + " with the same seed" * is_by_seed, params_of, is_by_seed=is_by_seed)
     if stored is not None:
         origin = origin._replace(config=stored.config, same_test=stored.same_test)
+        origin = origin._replace(former_classes=stored.may_have_former_classes)
     return _with_start(workload, origin)
 
 
@@ -122,6 +124,14 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
     if origin.config.get("train") != config.get("train"):
         return
     holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
+    is_redrawn = origin.former_classes != (ON_FORMER_DRAW.get() is not None) and _may_draw_classes(cell)
+    if is_redrawn and (holds_out or isinstance(cell.clients.test, float)):
+        messages.warn(
+            messages.DoubtfulComparison,
+            "compare(start_from): partition.classes has changed since jfed 0.7, so that model may have trained on "
+            "examples that these runs hold out",
+            "Train both comparisons anew, or give test and validation examples of their own",
+        )
     has_held_out = origin.config.get("validates") and not cell.tune and (origin.is_by_seed or list(seeds) == [0])
     if holds_out and not has_held_out:
         messages.warn(
@@ -142,6 +152,10 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
             "compare(start_from): that model has trained on examples that these runs hold out for the test",
             "Give both comparisons the same test, partition, clients and seeds, or a test set of its own",
         )
+
+
+def _may_draw_classes(cell: Cell) -> bool:
+    return cell.clients.are_by_function or "classes" in str(cell.clients.partition).lower()
 
 
 def _folder_of(path: Path) -> Path:

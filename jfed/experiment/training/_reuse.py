@@ -134,6 +134,8 @@ def _is_equal(task: Task, stored: Description, goal: Goal) -> bool:
     draws_tests = isinstance(cell.clients.test, float) or "hold_out" in stored.config
     if draws_tests and stored.same_test != own.same_test:
         return False
+    if stored.may_have_former_classes != own.former_classes and not cell.clients.are_by_function:
+        return False  # the clients of a function have checksums instead
     if _plain(stored.blueprint, "blueprint") != _plain(own.blueprint, "blueprint"):
         return False
     if differing and not _identity.is_all_by_name(cell):

@@ -9,6 +9,7 @@ from jfed import _machine, _origins, _sizes, _stopwatch, messages, report
 from jfed._distributed import _processes
 from jfed._programs._fixed import Fixed
 from jfed._storage import _formats
+from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _caption, _folder, _identity, _user_code
@@ -151,6 +152,7 @@ def _task(
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
         key=(cell.label, cell.setting),
+        former_classes=ON_FORMER_DRAW.get() is not None,
     )
     traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
