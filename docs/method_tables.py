@@ -8,6 +8,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # this checkout, whatever is
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from authors import checks
+from authors.settings import rows as settings
 
 from jfed import declare
 from jfed.experiment import _listing, registry
@@ -78,6 +79,22 @@ def parts() -> str:
     return "\n".join(["| function | checked |", "|---|---|", *(f"| `{name}` | {evidence(name)} |" for name in names)])
 
 
+def of_settings() -> str:
+    """The partitions, samplers, augmentations and noise that are checked, each with its sources and cases."""
+    cases: dict[str, dict[tuple[str, str], list[str]]] = {}
+    for row in settings.RANDOM + settings.FIXED:
+        column = "differs" if getattr(row, "differs", "") else "equal"
+        source = f"{row.source.name} {row.source.version}"
+        cases.setdefault(row.name, {}).setdefault((column, source), []).append(row.case)
+
+    def cell(name: str, column: str) -> str:
+        listed = {source: own for (kind, source), own in cases[name].items() if kind == column}
+        return ", ".join(f"{source} ({'; '.join(own)})" for source, own in listed.items())
+
+    lines = [f"| `{name}` | {cell(name, 'equal')} | {cell(name, 'differs')} |" for name in cases]
+    return "\n".join(["| function | agrees with | differs from |", "|---|---|---|", *lines])
+
+
 def table(*, decentralised: bool) -> str:
     """The methods with or without a server, by the date of their papers; those without a paper come last."""
     rows = []
@@ -124,6 +141,7 @@ def papers() -> str:
 def checked() -> str:
     """The page on the checks against other people's code."""
     text = with_part(CHECKED.read_text(encoding="utf-8"), "counts", counts())
+    text = with_part(text, "settings", of_settings())
     return with_part(text, "compressors and aggregators", parts())
 
 

@@ -89,6 +89,7 @@ def resized_crop(smallest: float = 0.7, *, ratio: float = 4 / 3) -> Augment:
 
     The share of the area is uniform between `smallest` and 1. The aspect ratio, relative to that of the image, is
     log-uniform between `1 / ratio` and `ratio`. The first of ten draws that fits counts, or else the whole image.
+    torchvision rounds the area and its place to whole pixels, which moves small images a little further.
     """
     _validate.within("resized_crop", "smallest", smallest, 0.001, 1.0, "0.7 is usual for PACS, and 0.08 for ImageNet")
     _validate.positive("resized_crop", "ratio", ratio, "1.33 is usual")
@@ -164,7 +165,11 @@ def crop_flip(padding: int = 4) -> Augment:
 
 @_origins.recorded
 def hole(pixels: int) -> Augment:
-    """Sets a square of `pixels` x `pixels` to 0, which may lie partly outside (Cutout, arXiv:1708.04552)."""
+    """Sets a square of `pixels` x `pixels` to 0, which may lie partly outside (Cutout, arXiv:1708.04552).
+
+    Cutout's code rounds an odd side down to an even one, and centres the square on the top left corner of a pixel.
+    Here the centre lies anywhere in the image.
+    """
     _validate.at_least_one("hole", "pixels", pixels, "a third of the image's side is usual")
 
     def augmented(key: jax.Array, x: jax.Array) -> jax.Array:

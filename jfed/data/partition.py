@@ -155,7 +155,9 @@ def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, mi
 
     For each class, shares over the N clients are drawn from a symmetric Dirichlet distribution (Yurochkin et al. 2019;
     Li et al. 2022), so that sizes differ too. Papers give this name to three partitions: the code of those two is
-    `dirichlet_capped`, and `dirichlet_equal` draws each client's shares over classes.
+    `dirichlet_capped`, and `dirichlet_equal` draws each client's shares over classes. Flower's
+    `DirichletPartitioner` draws the same shares but rounds down, which gives its last client a row of nearly every
+    class; here the rounding is random.
 
     Guarantees:
       * Every row has one owner, every client at least `min_size` rows.
@@ -243,7 +245,7 @@ def quantity_lognormal(
 ) -> np.ndarray:
     """Assigns rows at random to clients whose sizes follow a lognormal distribution.
 
-    `sigma` is the standard deviation of the logarithm of a size; 0 is IID.
+    `sigma` is the standard deviation of the logarithm of a size; 0 is IID. These are the unbalanced sizes of FedDyn.
 
     >>> np.bincount(quantity_lognormal(jax.random.key(0), 100, num_clients=4, sigma=0.0)).tolist()
     [25, 25, 25, 25]
@@ -260,7 +262,7 @@ def quantity_power_law(
     """Assigns rows at random to clients whose sizes follow a power law.
 
     The size of the r-th largest client is proportional to r ** -exponent: 0 is IID, 1 is Zipf's law. Ranks and rows are
-    random.
+    random. What the code of Li et al. 2020 calls a power law is drawn from a lognormal distribution instead.
 
     >>> sorted(np.bincount(quantity_power_law(jax.random.key(0), 110, num_clients=3, exponent=1.0)).tolist())
     [20, 30, 60]

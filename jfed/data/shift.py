@@ -27,10 +27,10 @@ def noise(key: jax.Array, population: Population, *, sigma: float, leaf: str = "
     """Adds Gaussian noise whose variance grows linearly with the client's number.
 
     The i-th of N clients, counted from 1, gets noise of VARIANCE sigma * i / N, so that sigma is the
-    variance of the last client and every client has some noise. This follows the noise-based feature
-    imbalance of NIID-Bench (Li et al. 2022) with one difference: its README calls the parameter the
-    maximum variance of the noise, but its code scales by net_id / (n_parties - 1), where the first party
-    is number 0. Values are not clipped to a range of pixels. Rows without an owner are unchanged.
+    variance of the last client and every client has some noise. NIID-Bench (Li et al. 2022) calls its parameter
+    the maximum variance too, but its code adds far less noise: a STANDARD DEVIATION of sigma * (i - 1) / (N - 1), drawn
+    anew whenever an example is read. `changes.noise(0, sigma)` has those deviations. Values are not clipped to a range
+    of pixels. Rows without an owner are unchanged.
 
     >>> clean = Population({"x": jnp.zeros((6000, 2))}, jnp.array([0, 3000]), jnp.array([3000, 3000]))
     >>> noisy = noise(jax.random.key(0), clean, sigma=1.0).examples["x"]

@@ -74,7 +74,7 @@ def louvain(key: jax.Array, graph: Graph, *, num_clients: int, resolution: float
     """Deals the communities of a graph to clients; Blondel et al. 2008, arXiv:0803.0476, by `networkx`.
 
     As in OpenFGL, communities are cut to `V // N - 20` nodes, and dealt out from the largest. Here each goes to the
-    client with the fewest nodes, and pieces have at least half of `V // N` nodes.
+    client with the fewest nodes, so that sizes are more equal, and pieces have at least half of `V // N` nodes.
 
     Args:
       key: seeds the search.
