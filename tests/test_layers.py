@@ -152,6 +152,7 @@ CONTEXTS = {
     "_user_code/_purity/__init__.py": 1,
     "_validate.py": 2,
     "algorithms/_builder/_indices.py": 1,
+    "data/_label_owners.py": 1,
     "experiment/_described.py": 2,
     "experiment/_spelling.py": 1,
     "experiment/script.py": 1,

@@ -24,6 +24,8 @@ COMPUTED_AGAIN = {  # how the names of these cells begin
     "sync_vs_async": ("synchronous", "bound", "asynchronous", "staleness-aware", "delay"),
     "vertical_adult": ("trees",),
 }
+FORMER_CLASSES = "began with the partition.classes of jfed 0.7"
+pytestmark = pytest.mark.filterwarnings(f"ignore:.*{FORMER_CLASSES}")
 
 
 def left(name, tmp_path, *, killed=True):
@@ -38,7 +40,11 @@ def left(name, tmp_path, *, killed=True):
 
 
 def resumed(folder):
-    return json.loads(run_here(folder.name, "--smoke", "--resume", "--out", str(folder)).splitlines()[-1])
+    """The summary, without the warning that a partition is that of the release."""
+    summary = json.loads(run_here(folder.name, "--smoke", "--resume", "--out", str(folder)).splitlines()[-1])
+    if all(FORMER_CLASSES in line for line in summary.get("jfed_warnings", ())):
+        summary.pop("jfed_warnings", None)
+    return summary
 
 
 def files_of(folder):
@@ -51,10 +57,13 @@ def migrated(folder):
     return [json.loads((cell.folder / "config.json").read_text())["cell"]["begun_in"] == 1 for cell in cells]
 
 
-def test_a_finished_run_ends_with_its_summary_and_changes_nothing(tmp_path):
+def test_a_finished_run_ends_with_its_summary_and_only_gains_a_warning(tmp_path):
     folder, summary = left("niid_bench", tmp_path, killed=False)
     before = files_of(folder)
-    assert resumed(folder) == summary and files_of(folder) == before
+    assert resumed(folder) == summary
+    changed = {path.name: text for path, text in files_of(folder).items() if before.get(path) != text}
+    assert changed.keys() == {"summary.json", "jfed_warnings.json"}
+    assert all(FORMER_CLASSES in text.decode() for text in changed.values())
 
 
 @pytest.mark.parametrize(

@@ -20,18 +20,17 @@ from jfed.report._cells import Plan
 
 def partitions_of_comparison(target: Target) -> contextlib.AbstractContextManager[None]:
     """Within it, `partition.classes` draws as it did for the comparison that a call resumes, or else repeats."""
-    resumed = _cells(target.folder) if target.resumes else []
-    folder, cells = (target.folder, resumed) if resumed else (target.repeats, _cells(target.repeats))
+    cells = _cells(target.folder if target.resumes else None) or _cells(target.repeats)
     # The config of a convex problem lacks its partition.
     is_former = any(stored.may_have_former_classes or _is_former_problem(plan, stored) for plan, stored in cells)
-    return _as_in_0_7(folder) if is_former else contextlib.nullcontext()
+    return _as_in_0_7() if is_former else contextlib.nullcontext()
 
 
 def partitions_of_script(resumed: Path | None) -> contextlib.AbstractContextManager[None]:
     """The same for a whole script, which may draw its clients before it calls `compare`."""
     has_former_cells = any(stored.former_classes is not False for _, stored in _cells(resumed))
     is_former = has_former_cells or _over_cells_folders.holds(resumed)
-    return _as_in_0_7(resumed) if is_former else contextlib.nullcontext()
+    return _as_in_0_7() if is_former else contextlib.nullcontext()
 
 
 def _cells(folder: Path | None) -> list[tuple[Plan, Description]]:
@@ -45,13 +44,13 @@ def _is_former_problem(plan: Plan, stored: Description) -> bool:
 
 
 @contextlib.contextmanager
-def _as_in_0_7(folder: Path | None) -> Iterator[None]:
+def _as_in_0_7() -> Iterator[None]:
     @functools.cache
     def warn_once() -> None:
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: {folder} began with the partition.classes of jfed 0.7, in which many pairs of classes never "
-            "meet at a client, and all its runs keep it",
+            "compare: this comparison began with the partition.classes of jfed 0.7, in which many pairs of classes "
+            "never meet at a client, and all its runs keep it",
             "For the partition of NIID-Bench, start a new comparison",
         )
 
