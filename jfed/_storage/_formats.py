@@ -16,6 +16,7 @@ COMPARISON = 4  # cells.json, and "cell" in the config.json of each cell
 EXPERIMENTS = 1  # experiments.json
 CODE = 1  # jfed_code.json, beside a copy of the user's files
 WARNINGS = 1  # jfed_warnings.json
+EFFECTS = 1  # jfed_effects.json
 CHOICES = 1  # jfed_choices.json
 RULES = 1  # of a table; a later format adds the key "format"
 ENCODING = 1  # encoding.json; a later format adds the key "format"

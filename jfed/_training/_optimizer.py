@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _axis, _reverse, _validate, messages, tree
+from jfed import _axis, _marks, _reverse, _validate, messages, tree
 from jfed._training import _keys
 from jfed.core import Tree
 
@@ -75,6 +75,8 @@ def links(transform: Any) -> list[Callable]:
     2
     """
     update = getattr(transform, "update", transform)
+    if (inner := _marks.of(update).witnesses) is not None:
+        return links(inner)
     code = getattr(update, "__code__", None)
     if code is optax.identity().update.__code__:
         return []

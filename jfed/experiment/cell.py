@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, privacy, tree
+from jfed import _marks, _validate, declare, privacy, tree
 from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
 from jfed._training import _declaration
@@ -21,7 +21,7 @@ from jfed.experiment._attacks import threat_model
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections.private import Private
 from jfed.experiment._protections.system import System
-from jfed.experiment._workloads import server_data, untrained
+from jfed.experiment._workloads import seen, server_data, untrained
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.clients import Clients, examples_of
 from jfed.experiment._workloads.evaluation import Evaluation, as_seen, global_model
@@ -98,6 +98,7 @@ class Cell:
     voided: str = ""  # why its noise gives no epsilon, and after a full stop the fix; only its trace shows that
     as_written: Callable[[], "Cell"] | None = None  # plans it without what it inherits, if that changes its results
     inherits: bool = True  # False if its runs began before version 0.8, where that changes their results
+    run: seen.Run = seen.Run()  # for which it makes its parts, if they hold examples  # noqa: RUF009
 
     def __post_init__(self) -> None:
         parts = {name: getattr(self, name) for name in ("clients", "model", "blueprint", "scored")}
@@ -139,6 +140,36 @@ class Cell:
         parts = self.recipe | self.workload.reads | chain.reads(self) | ({"patience"} if self.patience else set())
         return {*STRUCTURE, *FUNCTIONS} | self._of_rounds | self.after_rounds | results | parts
 
+    @property
+    def reads_train(self) -> bool:
+        """Whether a function of the user's has an argument `train`."""
+        derived = [value.function for value in self.values.values() if isinstance(value, declare.Derived)]
+        functions = [*self.training_functions(), *derived, self.evaluate, self.summarise]
+        return self.workload.sites is None and any("train" in _by_name.takes(x) and _is_users(x) for x in functions)
+
+    @property
+    def differs_by_run(self) -> bool:
+        """Whether its parts hold training examples on which another of its runs may be tested or validated."""
+        clients, tunes = self.workload.clients, bool(self.tune)
+        return self.root_differs_by_run or (seen.holds_out(clients, tunes=tunes) and self.reads_train)
+
+    @property
+    def root_differs_by_run(self) -> bool:
+        """Whether its defence has examples that could be validation data; all seeds have the same test examples."""
+        clients, has_root = self.workload.clients, self.threat is not None and self.threat.root is not None
+        return has_root and isinstance(clients.validation, float) and bool(self.tune or clients.validate)
+
+    def training_functions(self) -> list[Any]:
+        """The functions that take values by name, and decide the model that is tested."""
+        return [self.method, self.work, self.sampler, self.declared.adapt, self.declared.before_test]
+
+    def for_run(self, run: seen.Run) -> "Cell":
+        """The cell whose functions get no example on which this run is tested or validated."""
+        threat = self.threat
+        if threat is not None and self.root_differs_by_run and (run.tunes or self.workload.clients.validate):
+            threat = threat._replace(root=threat_model.root_of(self.workload, run))
+        return dataclasses.replace(self, run=run, threat=threat) if self.differs_by_run else self
+
     def with_values(self, values: Mapping[str, Any]) -> "Cell":
         """The cell with other hyperparameters, which may be traced."""
         return dataclasses.replace(self, values={**self.values, **values})
@@ -173,8 +204,12 @@ class Cell:
         for name, value in self.values.items():
             if isinstance(value, declare.Derived):
                 head = {"is_head": self.workload.head()} if "is_head" in _by_name.takes(value.function) else {}
-                values[name] = _by_name.call(value.function, values | head)
+                values[name] = _by_name.call(value.function, values | head | self._own_train())
         return values
+
+    def _own_train(self) -> Values:
+        """The value `train` as functions get it; the whole one identifies the runs in a folder."""
+        return {"train": seen.train_of(self.workload.clients, self.run)} if self.reads_train else {}
 
     def made(self, for_work: Set[str] = frozenset(), for_method: Set[str] = frozenset()) -> Made:
         """Makes work, algorithm, sampler and evaluation, each by a function that names the values it needs.
@@ -250,7 +285,7 @@ class Cell:
     def _arguments(self, as_arrays: Set[str]) -> Values:
         """What functions get by name: the values with their topology and compressors made, and the work."""
         workload, num_clients = self.workload, self.workload.clients.number
-        values = {name: value for name, value in self.by_name().items() if name not in NOT_PASSED}
+        values = {name: value for name, value in self.by_name().items() if name not in NOT_PASSED} | self._own_train()
         if "topology" in values:
             values["topology"] = registry.topology(values["topology"], num_clients)
         values |= _compressors.transforms(values, self.links, num_clients)
@@ -285,6 +320,10 @@ class Cell:
 
     def _order(self, metric: str) -> Callable:
         return order_of("compare", metric, self.orders.get(metric))
+
+
+def _is_users(function: Any) -> bool:
+    return not str(getattr(_marks.behind_partial(function), "__module__", "")).startswith("jfed.")
 
 
 def _with_arrays(values: Values, names: Set[str]) -> Values:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jfed.report import _sets, _tested
+from jfed.report import _caveats, _sets, _tested
 from jfed.report._cells import Cell, column_of, is_cost, key_of, until_divergence
 from jfed.report._label_words import Words
 from jfed.report._numbers import reached
@@ -273,6 +273,8 @@ def notes(result: "Comparison") -> list[Column]:
     diverged, found = _diverged(result), []
     if any(seeds.any() for seeds in diverged):
         found.append(Column("note", [in_seeds("diverged", seeds) for seeds in diverged]))
+    if any(caveats := _caveats.by_row(result, keys_of(result))):
+        found.append(Column("caveat", caveats))
     if not result.finished:
         done = [f"{len(seeds)} of {plan.seeds}" for seeds, plan in zip(diverged, result.plans, strict=True)]
         found.append(Column("seeds done", done))
@@ -337,6 +339,7 @@ def _final(result: "Comparison", name: str, last: float | None) -> Column:
             ends = {key: np.full_like(x, np.max(x)) for key, x in ends.items()}
         return _over_seeds(result, label, ends, None)._replace(decimals=2)
     values = {key: factor * result.final(*key, metric=name, last=last) for key in map(key_of, having(result, name))}
+    values = _counted(result, name, values)
     is_diagnostic = name.startswith("server_") and name not in result.orders and known_order(name) is None
     if name == "never_counted" and "fleet" in _sets.facts_of(result):
         return _over_seeds(result, label, values, None)._replace(decimals=1)
@@ -379,13 +382,20 @@ def to_target(result: "Comparison", cost: str) -> Column:
     early = [key[0] for key in values if every.get(key, 1) > 1 and np.any(result.to_target(*key) < 3 * every[key])]
     if early and _has_problem(result):
         note = f"{note} The costs of {', '.join(dict.fromkeys(early))} rest on few evaluations; lower `every`.".strip()
-    return _over_seeds(result, title, values, min if is_fair else None)._replace(missing="not reached", note=note)
+    column = _over_seeds(result, title, _counted(result, cost, values), min if is_fair else None)
+    return column._replace(missing="not reached", note=note)
 
 
 def _over_seeds(result: "Comparison", title: str, values: Mapping[_Key, np.ndarray], order: Callable | None) -> Column:
     """A column in which the cells without `values` are empty or waiting."""
     entries = [values.get(key, "" if result.has(*key) else "waiting") for key in keys_of(result)]
-    return Column(title, entries, order, "no value", _diverged(result))
+    has_caveats = list(map(bool, _caveats.by_row(result, keys_of(result))))
+    return Column(title, entries, order, "no value", _diverged(result), has_caveats=has_caveats)
+
+
+def _counted(result: "Comparison", cost: str, values: Mapping[_Key, np.ndarray]) -> dict[_Key, Any]:
+    """The values of a column, with words in place of the zeros of rows that do not count it."""
+    return {**values, **dict.fromkeys(_caveats.uncounted(result, cost) & values.keys(), "not counted")}
 
 
 def _diverged(result: "Comparison") -> list[np.ndarray]:

@@ -30,7 +30,9 @@ from jfed._storage import _files, _formats
 from jfed.report import _doubts, _trackers
 
 STAGE = ".copying"  # the folder in which the copies of files are made
-_OF_ALL_SEEDS = r"seed_\d+|(config|tuned|tuning|tuning_curves|grid|grid_\d+)\.json|config\.yaml|\..*"  # and folders
+_OF_ALL_SEEDS = (  # files and folders
+    r"seed_\d+|(config|tuned|tuning|tuning_curves|grid|grid_\d+|jfed_effects)\.json|config\.yaml|\..*"
+)
 
 
 @dataclasses.dataclass(frozen=True)

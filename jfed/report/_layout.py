@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jfed import _validate
-from jfed.report import _chance, _columns, _doubts, _sets, _significance, _tables
+from jfed.report import _caveats, _chance, _columns, _doubts, _sets, _significance, _tables
 from jfed.report._cells import key_of
 from jfed.report._label_words import Words
 
@@ -45,6 +45,7 @@ def table(
         else:
             found.insert(place + 1, _significance.as_column(keys, differences, found[place], name))
     below = _doubts.joined_lines(result.warnings) + _chance.notes(whole, _columns.keys_of(result))
+    below += _caveats.notes(result, _columns.keys_of(result))
     return _tables.written(style, labels, found, result.description, below)
 
 

@@ -183,4 +183,6 @@ def _summarised(column: Column, rows: list[int]) -> Column:
         worst = np.min(each, 0) if column.order is max else np.max(each, 0)
         added = [np.mean(each, 0), worst if column.order else ""]
         lost = np.any([column.diverged[row] for row in rows], 0)
+    if column.has_caveats:
+        column = column._replace(has_caveats=[*column.has_caveats, *[any(column.has_caveats[row] for row in rows)] * 2])
     return column._replace(values=column.values + added, diverged=column.diverged and [*column.diverged, lost, lost])

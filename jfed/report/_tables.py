@@ -38,6 +38,7 @@ class Column(NamedTuple):
     note: str = ""  # a sentence for the caption
     decimals: int | None = None  # by default as many as its numbers need
     against: str = ""  # the method to which it holds the differences of the column before it, each as an `Entry`
+    has_caveats: Sequence[bool] = ()  # for each cell, whether a caveat keeps it from being the best
 
 
 class Entry(NamedTuple):
@@ -179,12 +180,13 @@ def entries(cells: Sequence[tuple[str, str]], column: Column) -> list[Entry]:
     diverged = column.diverged or [np.zeros(1, bool)] * len(cells)
     decimals = _decimals_of(column)
     found, rivals = [], {}  # the mean that each cell shows, which is NaN if it cannot be the best
+    left_out = {cell for cell, has_caveat in zip(cells, column.has_caveats, strict=False) if has_caveat}
     for cell, values, lost in zip(cells, column.values, diverged, strict=True):
         if isinstance(values, str | Entry):
             found.append(Entry(values) if isinstance(values, str) else values)
         elif np.isfinite(values).all():
             found.append(Entry(_shown(values, decimals), number=float(np.mean(values))))
-            rivals[cell] = math.nan if lost.any() else float(_shown(np.mean(values), decimals))
+            rivals[cell] = math.nan if lost.any() or cell in left_out else float(_shown(np.mean(values), decimals))
         else:
             found.append(Entry(in_seeds("diverged", lost) or in_seeds(column.missing, ~np.isfinite(values))))
             rivals[cell] = math.nan

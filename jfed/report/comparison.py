@@ -15,7 +15,18 @@ import numpy as np
 from jfed import _validate, messages, plot
 from jfed._storage import _files, _formats
 from jfed.messages import Doubt
-from jfed.report import _columns, _doubts, _figures, _layout, _references, _sensitivity, _sets, _significance, _tables
+from jfed.report import (
+    _caveats,
+    _columns,
+    _doubts,
+    _figures,
+    _layout,
+    _references,
+    _sensitivity,
+    _sets,
+    _significance,
+    _tables,
+)
 from jfed.report._cells import (
     TUNING_CURVES,
     Cell,
@@ -312,7 +323,7 @@ class Comparison:
             having(self, metric)  # which refuses an unknown one
             colours: dict[str, Any] = {"order": list(dict.fromkeys(method for method, _ in keys_of(self)))}
             return _sensitivity.figure(_layout.chosen(self, methods, settings), path, metric, x, colours | look)
-        with_x = {key_of(cell) for cell in having(self, x)}
+        with_x = {key_of(cell) for cell in having(self, x)} - _caveats.uncounted(self, x)
         drawn = [cell for cell in having(self, metric) if key_of(cell) in with_x]
         asked = [c for c in having(self, metric) if c.method in (methods or [c.method])]
         asked = [c for c in asked if settings is None or c.setting in settings]

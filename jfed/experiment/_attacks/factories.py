@@ -42,7 +42,7 @@ class Armed(NamedTuple):
     learning: Callable[[Algorithm], Algorithm] | None = None  # wraps the method under an adaptive attack
 
 
-def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_own_work: bool) -> Armed:
+def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_own_work: bool, seen: Callable) -> Armed:
     """Puts the attack into the work or before the aggregator, and its success into the metrics.
 
     Args:
@@ -51,6 +51,7 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
       values: all that its functions may take, with the work made.
       method: its function.
       has_own_work: whether the work is another than the default SGD.
+      seen: `(name, part) -> part`, which may report the use of the attack and of the aggregator.
 
     Returns:
       The values that change for the method and for its evaluation.
@@ -70,17 +71,18 @@ def armed(label: str, threat: Threat, values: Values, method: Callable, *, has_o
     if all(isinstance(one, optax.GradientTransformation) and aggregate.is_filter(one) for one in (aggregator, *rivals)):
         aggregator = aggregate.counting(aggregator, is_malicious)
         counts = ("honest_left_out",) if attack is None else ("honest_left_out", "malicious_left_out")
+    aggregator = seen("aggregator", aggregator)
     training, testing = Values(), success_metrics(values, attack)
     if attack is not None:
         _check_method(label, attack, method, values)
     learning = None
     if isinstance(attack, poisoning.Attack):
-        training["work"] = poisoning.malicious(values["work"], is_malicious, attack)
+        training["work"] = seen("attack", poisoning.malicious(values["work"], is_malicious, attack))
     elif isinstance(attack, poisoning.AdaptiveAttack):
-        training["work"] = adaptive.following(values["work"], is_malicious, attack)
+        training["work"] = seen("attack", adaptive.following(values["work"], is_malicious, attack))
         learning = functools.partial(adaptive.learning, work=values["work"], is_malicious=is_malicious, attack=attack)
     elif attack is not None:
-        aggregator = aggregate.attacked(aggregator or aggregate.mean(), attack, is_malicious)
+        aggregator = aggregate.attacked(aggregator or aggregate.mean(), seen("attack", attack), is_malicious)
     if "aggregator" in values or aggregator is not None:
         training["aggregator"] = aggregator
     return Armed(training, testing, counts, learning)

@@ -18,6 +18,7 @@ from jfed.core import Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import _by_name, _spelling, options, registry
 from jfed.experiment._by_name import Values
+from jfed.experiment._workloads.seen import Run
 from jfed.experiment._workloads.workload import Workload
 
 _DEVIATIONS = 2  # of the attackers in a round above their mean, which a defence is set to tolerate
@@ -27,7 +28,7 @@ _ROOT = 100  # examples of a server that has some, as in FLTrust
 class Root(NamedTuple):
     """What a defence that trains at the server gets."""
 
-    examples: Tree  # some training examples of seed 0
+    examples: Tree  # some training examples of seed 0, or of the run itself if that holds out validation data
     client_size: int  # the mean number of a client's examples
 
 
@@ -68,7 +69,8 @@ def threat(
         - (set() if defences else {"byzantine"})
     )
     functions = [registry.found("aggregator", part).function for text in defences for part in rules_in(text)]
-    root = _root(workload) if any("examples" in _by_name.takes(function) for function in functions) else None
+    needs_root = any("examples" in _by_name.takes(function) for function in functions)
+    root = root_of(workload, Run()) if needs_root else None
     of_classes = _of_classes(workload.clients.first_examples())
     number = workload.clients.number
     return Threat(frozenset(names), bool(defences), knows_cohort, number, of_classes, root, workload.classes)
@@ -146,8 +148,9 @@ def _of_classes(examples: Tree) -> Tree:
     return jax.tree.map(lambda x: np.asarray(x)[rows], dict(examples))
 
 
-def _root(workload: Workload) -> Root:
-    (population, _), stages = workload.clients.of_seed(0), workload.stages
+def root_of(workload: Workload, run: Run) -> Root:
+    """Draws the server's examples from those on which the clients of a run train."""
+    (population, _), stages = run.examples(workload.clients), workload.stages
     if stages is not None:  # neither a later task nor a client to forget
         population = stages.view(population, jnp.int32(sum(stages.rounds) if stages.leaving else 0))
     _, rows = owned_rows("compare", population)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from jfed.experiment._by_name import Values
-from jfed.experiment._wrappers import kinds, server
+from jfed.experiment._wrappers import kinds, server, witness
 from jfed.experiment._wrappers.wrapper import Changes, Wrapper
 
 if TYPE_CHECKING:
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 WRAPPERS: tuple[Wrapper, ...] = (
     server.SERVER,  # only makes an argument
     kinds.PROTOCOL,  # may make the method anew, which would drop a wrapper inside it
+    witness.WITNESS,  # sees the method's own metrics, and the parts before others build on them
     kinds.WEIGHTS,
     kinds.DOWNLINK,  # decides the bytes, which the next two turn into time
     kinds.CLOCK,

@@ -15,6 +15,7 @@ from jfed.experiment._attacks import factories
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import private, system
 from jfed.experiment._workloads.evaluation import Evaluation
+from jfed.experiment._wrappers import witness
 from jfed.experiment._wrappers.wrapper import Changes, Wrapper
 from jfed.experiment.options import names
 from jfed.experiment.plan import _protocol
@@ -159,7 +160,8 @@ def _under_attack(cell: "Cell", values: Values) -> Changes:
     if cell.workload.clients.pooled and cell.workload.clients.leaving:  # it trains without the attackers
         return Changes(for_others=factories.success_metrics(values, factories.attack_of(cell.threat, values)))
     has_own_work = "work" in cell.given or "work" in cell.declared.usual
-    armed = factories.armed(cell.label, cell.threat, values, cell.method, has_own_work=has_own_work)
+    witnessed = witness.witnessed if witness.is_watched(cell) else lambda name, part: part
+    armed = factories.armed(cell.label, cell.threat, values, cell.method, has_own_work=has_own_work, seen=witnessed)
 
     def algorithm_of(algorithm: Algorithm, _: Values) -> Algorithm:
         return algorithm if armed.learning is None else armed.learning(algorithm)

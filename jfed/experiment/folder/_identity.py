@@ -64,6 +64,8 @@ class Fingerprint(NamedTuple):
     revisions: dict[str, list[int]] = {}  # as in `_revisions.of`
     saved: str = ""  # `state` as its checkpoints hold it, which differs if a mesh packs it
     weights: str = ""  # a checksum of the pretrained model in a folder that the cell names
+    model: str = ""  # as in `_model.program`, if code of the user's may decide it
+    model_source: dict[str, Any] = {}  # as in `_model.source`
 
 
 class Description(NamedTuple):

@@ -147,6 +147,7 @@ REVISIONS = (
     Revision(_OF_ALL, 3, "tests held-out clients without the personal models of others", _has_newcomers),
     Revision(_OF_ALL, 4, "leaves frozen arrays out of a compressed downlink", _leaves_out_frozen),
     Revision(_OF_ALL, 5, "trains, times and tests a wrapped method as that method", lambda cell, _: not cell.inherits),
+    Revision(_OF_ALL, 6, "gives a method no example that its run holds out", lambda cell, _: cell.differs_by_run),
 )
 
 

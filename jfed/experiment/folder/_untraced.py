@@ -25,7 +25,7 @@ from jfed import _marks, _origins, _torch
 from jfed._user_code import _variables
 from jfed.core import ClientWork
 from jfed.experiment import _described, _source_text
-from jfed.experiment.folder import _logs, _user_code
+from jfed.experiment.folder import _logs, _model, _user_code
 from jfed.models.interface import Model
 
 ON_HOST = " (on the host)"
@@ -60,6 +60,8 @@ def variables(functions: Iterable[Any]) -> dict[str, Any]:
     entries = dict(code.source)
     if bytecode := sorted(_text_of(one) for one in codes if not _source_text.of(one)):
         entries[f"the code without a source file, under {sys.implementation.cache_tag}"] = _described.checksum(bytecode)
+    if settings := _model.settings_in(value for value, _ in reached):
+        entries["the settings of PyTorch's modules"] = _described.checksum(settings)
     return {name + ON_HOST: x for name, x in entries.items()}
 
 

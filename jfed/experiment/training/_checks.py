@@ -15,7 +15,7 @@ from jfed._distributed import _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest
 from jfed._programs import _inventory
-from jfed._training import _declaration, _linked, _needs
+from jfed._training import _declaration, _effects, _linked, _needs
 from jfed._user_code import _purity
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, _spelling, registry
@@ -25,10 +25,11 @@ from jfed.experiment._protections import checks as protections
 from jfed.experiment._protections import facts, signal
 from jfed.experiment._workloads.clients import checksums, examples_of, length
 from jfed.experiment._workloads.evaluation import Tested
+from jfed.experiment._wrappers import witness
 from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
-from jfed.experiment.folder import _untraced
+from jfed.experiment.folder import _model, _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
-from jfed.experiment.training import _floats, _own_compressors, _padding, _sharing
+from jfed.experiment.training import _floats, _leaks, _own_compressors, _padding, _sharing
 from jfed.report import _columns
 from jfed.report._orders import base_of
 from jfed.run import client_state
@@ -54,6 +55,7 @@ class Traced:
     untraced: tuple = dataclasses.field(default=(), compare=False)  # what it has made that may run on the host
     voided: str = ""  # as in `Cell`
     evaluated: tuple[str, ...] = dataclasses.field(default=(), compare=False)  # the names of its metrics
+    model: str = ""  # as in `Fingerprint`
 
 
 class _Run(NamedTuple):
@@ -63,6 +65,7 @@ class _Run(NamedTuple):
     state: Tree  # its shapes
     metrics: list[str]
     calls_host: bool
+    events: list[_effects.Event]  # of the round
 
 
 def traced(cell: Cell, metric: str, last: float) -> Traced:
@@ -71,6 +74,8 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
     _check_patience(cell)
     population, test = cell.clients.of_seed(0)
     _check_validation(cell, cell.clients.main_test(test))
+    _leaks.check(cell)
+    model = _model.program(cell, population.examples) if _model.is_users(cell) else ""
     first = cell.first()
     is_trained_so = not (cell.tune or cell.grid or is_spread(cell))
     if not is_trained_so and "client_map" in _by_name.takes(cell.method) - cell.values.keys():
@@ -96,9 +101,12 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             checks.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
         try:
-            floats, parts, (program, state, means, calls_host) = _with_most_arguments(one, parts, population, test)
+            floats, parts, run = _with_most_arguments(one, parts, population, test)
         finally:
             _validate.EXAMPLES.reset(before)
+        program, state, means, calls_host, events = run
+        if not declaration.in_python:
+            _effects.report([*events, *witness.expected(one, parts.algorithm)])
         has_float_arguments &= bool(floats.for_method)
         _check_devices(program)
         parts.check()
@@ -112,7 +120,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         with unread.reading("A resumed comparison notices changes of values and of source only"):
             digests.append([digest(program), sorted(means)])
         if declaration.in_python:
-            digests.append(_untraced.checksum(declaration.untraced))
+            digests.append([_untraced.checksum(declaration.untraced), model])
             suffix, untraced = IN_PYTHON, untraced + declaration.untraced
         elif calls_host:
             suffix, untraced = CALLS_HOST, (*untraced, parts.algorithm)
@@ -135,6 +143,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         untraced=untraced,
         voided=voided,
         evaluated=tuple(means),
+        model=model,
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 
@@ -180,12 +189,15 @@ def _with_most_arguments(
 def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
     on_host = evaluates_on_host(cell, parts, population, test)
     in_python = _declaration.of(parts.algorithm).in_python
+    events: list[_effects.Event] = []
 
     def run(key: jax.Array, t: jax.Array, trained_on: Population, population: Population, test: Tree) -> Tree:
         state = parts.algorithm.init(cell.model.init(key))
         if in_python:  # whose mistakes show in its first round
             return state, parts.sampler(trained_on, key, t), {}
-        state, log = sampled_round(parts.algorithm, parts.sampler, state, trained_on, key, t)
+        with _effects.heard_by(events.append):
+            state, log = sampled_round(parts.algorithm, parts.sampler, state, trained_on, key, t)
+        events.extend(witness.of_metrics(log) if witness.is_watched(cell) else ())
         return state, log, {} if on_host else parts.evaluation.means(state, test, population)
 
     arguments = jax.random.key(0), jnp.int32(0), *_padding.Room(cell).padded(population, test)
@@ -196,7 +208,7 @@ def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
     if on_host and not in_python and (cell.tune or cell.grid):
         messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
     calls_host = on_host or _inventory.calls_host(program.jaxpr)
-    return _Run(program, state, list(means), calls_host)
+    return _Run(program, state, list(means), calls_host, events)
 
 
 def _check_devices(program: ClosedJaxpr) -> None:

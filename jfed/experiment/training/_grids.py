@@ -28,6 +28,7 @@ from jfed.core import Algorithm, Population, Tree
 from jfed.data.source import Source
 from jfed.experiment._by_name import Values
 from jfed.experiment._released import _format1
+from jfed.experiment._workloads.seen import Run
 from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _changes, _folder
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
@@ -83,6 +84,7 @@ def best_on_validation(cell: Cell, goal: Goal) -> tuple[Values, Grid]:
     population, validation = cell.clients.for_tuning()
     needs_curves = goal.last != 1 or cell.workload.solved is not None
     every = cell.every if needs_curves and cell.rounds % cell.every == 0 else cell.rounds
+    cell = cell.for_run(Run(tunes=True))
     grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
     best = _best(grid, cell, goal, lambda: (population, validation))
     if best is None:
@@ -107,7 +109,8 @@ def run_seeds(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal, tit
                 while cell.clients.are_fixed and is_mine(seed + count, locks, False):  # these share one program
                     count += 1
                 options: Values = {"every": cell.every, "seeds": count, "first_seed": seed}
-                grid = _swept(cell, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
+                own = cell.for_run(Run(seed))
+                grid = _swept(own, cell.grid, *cell.clients.of_seed(seed), goal.client_state, **options)
                 for i in range(count):
                     curves = {name: curve[:, i : i + 1] for name, curve in grid.curves.items()}
                     _save(run, f"grid_{seed + i}", grid._replace(curves=curves, seconds=grid.seconds[i : i + 1]))

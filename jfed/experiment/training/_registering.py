@@ -14,10 +14,10 @@ from jfed import messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.experiment import _by_name, _released
-from jfed.experiment.folder import _caption, _changes, _folder, _set_aside
+from jfed.experiment.folder import _caption, _changes, _folder, _model, _set_aside
 from jfed.experiment.training._tasks import Call, Task
 from jfed.experiment.training._training import Goal
-from jfed.report import _doubts
+from jfed.report import _caveats, _doubts
 from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._label_words import read_words
 
@@ -84,9 +84,11 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         for place, task in checked.items():
             runs[place] = _folder.open_cell(whole, folders[place], task.description, single=call.seeds == 1)
             _doubts.keep(folders[place], [*call.doubts, *task.doubts])
+            _caveats.keep(folders[place], task.events)
         known = {key_of(plan): plan for plan in index}
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         write_index(whole, call, plans)
+        _mark_outdated(whole, call)
         _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
     return plans, runs, {plan.method for plan in taken.values()}
 
@@ -224,6 +226,25 @@ def leave_out_unfinished(whole: report.Run, call: Call) -> None:
             kept.append(plan._replace(seeds=done))
     if kept != index:
         _save_index(whole, kept, about)
+
+
+def _mark_outdated(whole: report.Run, call: Call) -> None:
+    """Marks the cells of other calls whose model, data or shared functions equal those of no cell of this call."""
+    index, about = _folder.read_index(whole.folder)
+    named = {(cell.label, cell.setting) for cell in call.cells}
+
+    def marked(plan: Plan) -> Plan:
+        rivals = [task for task in call.tasks.values() if task.cell.setting == plan.setting]
+        stored = _folder.read_cell(plan.folder) if rivals and key_of(plan) not in named else None
+        if stored is None:
+            return plan
+        text = min((_model.outdated(stored, plan.facts, task.description, task.facts) for task in rivals), key=len)
+        facts = {name: x for name, x in plan.facts.items() if name != _caveats.OUTDATED}
+        return plan._replace(facts=facts | ({_caveats.OUTDATED: text} if text else {}))
+
+    plans = list(map(marked, index))
+    if plans != index:
+        _save_index(whole, plans, about)
 
 
 def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:

@@ -23,7 +23,7 @@ from jfed.experiment.options import OPTIONS
 from jfed.experiment.training import _grids, _stopping, _tasks, _training
 from jfed.experiment.training._tasks import Task
 from jfed.experiment.training._training import Goal
-from jfed.report import _doubts
+from jfed.report import _caveats, _doubts
 from jfed.report._cells import TUNING_CURVES, seed_folder
 from jfed.report._folder import _plain, files_of_seed, has_former_defaults
 
@@ -62,6 +62,7 @@ class Finished:
                 continue
             copy = _copy_grid if task.cell.grid else self._copy_seeds
             if copy(source, run, task):
+                _caveats.keep(run.folder, _caveats.events_in(source))
                 name = os.path.relpath(str(source), str(run.folder.parent))
                 messages.note(f"{task.cell.title} takes the equal runs of {name}.")
 

@@ -17,7 +17,7 @@ from jfed.experiment.training import _grids, _reuse, _seeds, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._registering import leave_out_unfinished, write_index
 from jfed.experiment.training._tasks import Call, Task, without_programs
-from jfed.report import _doubts
+from jfed.report import _caveats, _doubts
 from jfed.report._cells import Plan, key_of
 from jfed.report._numbers import at_edge
 
@@ -106,6 +106,7 @@ def _prepare(call: Call, runs: Mapping[int, report.Run], places: Sequence[int]) 
 def _working_on(task: Task, run: report.Run, activity: str) -> Iterator[None]:
     with (
         _doubts.kept(run.folder, writer=run.writer),
+        _caveats.kept(run.folder, writer=run.writer),
         _stopwatch.doing(activity, task.cell.title),
         task.fixed.declared(),
         _sizes.using(task.spread),

@@ -67,7 +67,7 @@ def in_one_program(cell: Cell, traced: Traced, seeds: int, client_state: str) ->
     """How a comparison's seeds share a `vmap` on the only accelerator, if they should."""
     is_free = "client_map" in _by_name.takes(cell.method) and not {"client_map", "topology"} & cell.values.keys()
     has_choice = _machine.on_accelerator() and _processes.device_count() == 1 and seeds > 1 and is_free
-    if not has_choice or _needs_more(traced, client_state) or traced.program.endswith(IN_PYTHON):
+    if not has_choice or _needs_more(traced, client_state) or traced.program.endswith(IN_PYTHON) or cell.differs_by_run:
         return None
     runs, widths = -(-seeds // -(-seeds // _choices.MOST_SEEDS)), []
 

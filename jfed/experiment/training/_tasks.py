@@ -9,9 +9,10 @@ from jfed import _machine, _origins, _sizes, _stopwatch, messages, report
 from jfed._distributed import _processes
 from jfed._programs._fixed import Fixed
 from jfed._storage import _formats
+from jfed._training import _effects
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _caption, _folder, _identity, _user_code
+from jfed.experiment.folder import _caption, _folder, _identity, _model, _user_code
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities, _start
 from jfed.experiment.training import _checks, _sharing
@@ -34,6 +35,7 @@ class Task(NamedTuple):
     doubts: list[messages.Doubt]  # that its checks have raised
     former: _released.Former | None  # if the folder has cells of an earlier release
     spread: _sizes.Spread | None = None  # of seed 0, for which an accelerator compiles all seeds
+    events: Sequence[_effects.Event] = ()  # of its checks, from which caveats follow
 
 
 class Call(NamedTuple):
@@ -135,10 +137,11 @@ def _task(
 ) -> Task:
     if cell.grid and goal.keep_models:
         raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
+    events: list[_effects.Event] = []
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
         with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):
             spread = _sizes.of_run(cell.clients.of_seed(0)[0]) if _machine.on_accelerator() else None
-            with _sizes.using(spread):
+            with _sizes.using(spread), _effects.heard_by(events.append):
                 traced = _checks.traced(cell, goal.metric, goal.last)
         _start.check(cell, config, seeds)
     cell = dataclasses.replace(cell, voided=traced.voided) if traced.voided else cell
@@ -146,7 +149,7 @@ def _task(
         config=config,
         fingerprint=_identity.fingerprint(
             cell, code, called, traced.program, traced.state, {0, *seeds}, traced.untraced
-        )._replace(saved=traced.saved),
+        )._replace(saved=traced.saved, model=traced.model, model_source=_model.source(cell)),
         begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
@@ -154,4 +157,6 @@ def _task(
     )
     traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
-    return Task(cell, seeds, now, _caption.facts(cell, traced), traced, fixed, doubts, former=None, spread=spread)
+    events = [event for event in events if event.kind != "acted" or not traced.program.endswith(_identity.IN_PYTHON)]
+    facts = _caption.facts(cell, traced)
+    return Task(cell, seeds, now, facts, traced, fixed, doubts, former=None, spread=spread, events=events)

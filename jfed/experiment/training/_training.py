@@ -22,6 +22,7 @@ from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion, secret
 from jfed.experiment._workloads.evaluation import examples_by_client
+from jfed.experiment._workloads.seen import Run
 from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
@@ -135,12 +136,12 @@ def train(
 
 
 class Seeds:
-    """The seeds of a cell, which share their method and so their program."""
+    """The seeds of a cell, which share their method and so their program, unless that holds examples."""
 
     def __init__(self, run: report.Run, cell: Cell, traced: Traced, goal: Goal, title: str):
         self._run, self._cell, self._goal, self._title, self._room = run, cell, goal, title, Room(cell)
-        floats_of = _floats.of_cell if traced.has_float_arguments else _floats.of_work
-        self._parts = traced.parts or cell.made(*floats_of(cell))
+        self._floats_of = _floats.of_cell if traced.has_float_arguments else _floats.of_work
+        self._parts = None if cell.differs_by_run else traced.parts or cell.made(*self._floats_of(cell))
 
     def opened(self, seed: int) -> report.Run | None:
         """The folder of a seed whose lock the caller holds; None if it has finished."""
@@ -155,16 +156,17 @@ class Seeds:
         self, seed: int, own: report.Run, place: Callable, shown: Sequence[int], ahead: bool | Together
     ) -> Generator:
         """Trains a seed where `place` puts its arrays; the progress bar is for the seeds `shown`, if there are any."""
-        cell, goal = self._cell, self._goal
+        cell, goal = self._cell.for_run(Run(seed)), self._goal
+        parts = self._parts or cell.made(*self._floats_of(cell))
         _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
         examples = place(self._room.padded(*cell.clients.of_seed(seed)))
         if cell.workload.sites is not None:
             examples = examples._replace(trained_on=cell.workload.sites.begin(cell, seed, examples.trained_on))
-        start = start_of(cell, self._parts, seed)
+        start = start_of(cell, parts, seed)
         if start.state_of is None:
             start = _Start(*place((start.params, secret.key_of(own) if "secret" in cell.probes else start.key)))
         bar = f"{self._title}, {_words_for(shown)}" if shown else None
-        yield from _train_seed(own, cell, self._parts, examples, start, goal, bar, seed=seed, ahead=ahead)
+        yield from _train_seed(own, cell, parts, examples, start, goal, bar, seed=seed, ahead=ahead)
 
 
 def unfinished(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal) -> list[int]:

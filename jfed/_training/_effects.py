@@ -1,0 +1,66 @@
+"""Lets a comparison learn whether its options act on a method, and why a row cannot be compared with the others.
+
+A part that is `witnessed` reports when it is traced or called. A row has a caveat for each part that was `expected` and
+has never `acted`, in any seed. Any code that runs while a method is made, traced or trained can add one of its own:
+
+    _effects.caveat("its clients ignore the batch size")
+
+The table then says so, and the row takes no mark as the best. Outside a comparison nobody listens.
+"""
+
+import contextlib
+import contextvars
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Literal, NamedTuple
+
+from jfed import _marks
+
+
+class Event(NamedTuple):
+    """Something that is known of a row."""
+
+    kind: Literal["expected", "acted", "caveat", "uncounted"]
+    name: str  # of a part, or of a column that is not counted
+    text: str = ""  # a clause about the row, such as "the uplink has not acted on it"
+
+
+_listener = contextvars.ContextVar[Callable[[Event], None]]("listener", default=lambda event: None)
+
+
+@contextlib.contextmanager
+def heard_by(listener: Callable[[Event], None]) -> Iterator[None]:
+    """Gives the events of a block to this function alone."""
+    before = _listener.set(listener)
+    try:
+        yield
+    finally:
+        _listener.reset(before)
+
+
+def report(events: Iterable[Event]) -> None:
+    """Passes events on to the present listener."""
+    for event in events:
+        _listener.get()(event)
+
+
+def caveat(text: str) -> None:
+    """Says in a clause why the row of the present method is not what the caption describes."""
+    report([Event("caveat", "", text)])
+
+
+def witnessed(function: Callable, *names: str) -> Callable:
+    """The same function, whose calls report that the parts with these names have acted."""
+
+    def witness(*args: Any, **kwargs: Any) -> Any:
+        report(Event("acted", name) for name in names)
+        return function(*args, **kwargs)
+
+    return _marks.add(_marks.in_place_of(function, witness), witnesses=function)
+
+
+def caveats(events: Iterable[Event]) -> list[str]:
+    """The clauses that follow from all events of a row."""
+    events = list(events)
+    acted = {event.name for event in events if event.kind == "acted"}
+    missed = [event for event in events if event.kind == "expected" and event.name not in acted]
+    return list(dict.fromkeys(event.text for event in (*missed, *(one for one in events if one.kind == "caveat"))))

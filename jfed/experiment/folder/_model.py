@@ -1,0 +1,118 @@
+"""Identifies the model and the loss of a cell, whatever its method.
+
+The program of a compiled round shows both. That of a round in Python does not, and a cell that a later call does not
+name is not traced at all.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import jax
+
+from jfed import _torch, messages
+from jfed._jax import unread
+from jfed._jax.equality.digest import digest
+from jfed.core import Tree
+from jfed.experiment import _described
+from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _user_code
+from jfed.models.members import members_of
+from jfed.models.pytorch import origin_of
+
+if TYPE_CHECKING:
+    from jfed.experiment.folder._identity import Description
+
+_SHARED = ("work", "sampler", "evaluate", "partition", "augment", "uplink", "downlink", "aggregator", "attack")
+
+
+def is_users(cell: Cell) -> bool:
+    """Whether code of the user's or of PyTorch may decide the model or the loss."""
+    workload = cell.workload
+    parts = [workload.blueprint.name or workload.model, *(workload.options.get(name) for name in ("loss", "metrics"))]
+    return origin_of(workload.model) is not None or not _described.is_by_name(parts) or "loss" in cell.given
+
+
+def program(cell: Cell, examples: Tree) -> str:
+    """A checksum of the initial model, the gradient of the loss, and the metrics; "" if these cannot be traced."""
+
+    def computed(key: jax.Array, batch: Tree) -> Tree:
+        params = cell.model.init(key)
+        losses, backward = jax.vjp(lambda params: jax.tree.leaves(cell.workload.loss(params, batch, key))[0], params)
+        return params, losses, backward(losses), cell.values["metrics"](params, batch)
+
+    batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape[1:]), x.dtype), examples)
+    try:
+        with messages.unheard():
+            traced = jax.make_jaxpr(computed)(jax.random.key(0), batch)
+    except Exception:  # a method may use neither; the mistakes of one that does show where it is traced or trains
+        return ""
+    with unread.reading("A resumed comparison notices changes of values and of source only"):
+        return _described.checksum(digest(traced))
+
+
+def modules_of(model: Any) -> list[Any]:
+    """The PyTorch modules within a model, which the search for the user's code does not enter."""
+    members = members_of(model) or [model]
+    return [converted.module for converted in map(origin_of, members) if converted is not None]
+
+
+def classes_in(values: Iterable[Any]) -> list[type]:
+    """The classes of the PyTorch modules among some values, and of their submodules."""
+    return [type(layer) for value in values if _torch.is_a(value, "nn.Module") for layer in value.modules()]
+
+
+def settings_in(values: Iterable[Any]) -> list[str]:
+    """The numbers and texts that those modules hold, such as the rate of a dropout."""
+    layers = [layer for value in values if _torch.is_a(value, "nn.Module") for layer in value.modules()]
+
+    def settings(layer: Any) -> list:
+        own = {name: x for name, x in vars(layer).items() if not name.startswith("_") and name != "training"}
+        return [type(layer).__name__, sorted((name, repr(x)) for name, x in own.items() if _described.is_plain(x))]
+
+    return sorted({repr(settings(layer)) for layer in layers})
+
+
+def source(cell: Cell) -> dict[str, Any]:
+    """Checksums of the user's functions in the model and the loss, and of the settings of PyTorch's layers."""
+    workload, modules = cell.workload, modules_of(cell.workload.model)
+    reached = _user_code.reached([workload.model, workload.loss, *classes_in(modules)], with_lists=False).source
+    entries = {name: x for name, x in reached.items() if name.startswith(_user_code.SOURCE_OF)}
+    return entries | ({"the layers of the model": _described.checksum(settings_in(modules))} if modules else {})
+
+
+def outdated(stored: "Description", facts: Mapping[str, str], now: "Description", present: Mapping[str, str]) -> str:
+    """Says what an earlier call had otherwise, where the caption has the same words for both; else "".
+
+    Args:
+      stored: of a cell that the present call does not name.
+      facts: those of that cell.
+      now: of a cell of the present call, in the same setting.
+      present: the facts of that.
+
+    Returns:
+      A clause.
+    """
+    changed = [name for name in _SHARED if _is_edited(stored.config.get(name), now.config.get(name))]
+    has_other_data = stored.config.get("train", now.config.get("train")) != now.config.get("train")
+    if has_other_data and facts.get("data") == present.get("data"):
+        changed.insert(0, "training examples")
+    if facts.get("model") == present.get("model") and _has_other_model(stored, now):
+        changed.insert(0, "model or loss")
+    return f"an earlier call has trained it, before a change of the {' and the '.join(changed)}" * bool(changed)
+
+
+def _has_other_model(stored: "Description", now: "Description") -> bool:
+    """In one installation the programs decide, and else the source."""
+    old, new = stored.fingerprint, now.fingerprint
+    if _described.described(stored.blueprint) != _described.described(now.blueprint):
+        return False
+    if old.model and new.model and old.traced_with == new.traced_with:
+        return old.model != new.model
+    return any(new.model_source.get(name, x) != x for name, x in old.model_source.items())
+
+
+def _is_edited(was: Any, now: Any) -> bool:
+    """Whether two entries of configs are the same function of the user's, with another checksum."""
+    names = [re.fullmatch(r"(\w+) [0-9a-f]{8}", str(entry)) for entry in (was, now)]
+    return names[0] is not None and names[1] is not None and names[0][1] == names[1][1] and was != now

@@ -1,0 +1,29 @@
+"""Warns of arguments by which a method gets examples on which it is tested or validated."""
+
+from jfed import declare, messages
+from jfed._training import _effects
+from jfed.experiment import _by_name
+from jfed.experiment._workloads import seen
+from jfed.experiment.cell import NOT_PASSED, Cell
+
+
+def check(cell: Cell) -> None:
+    """Compares the inputs among its arguments with those of seed 0; `train` never has any that are held out."""
+    values = cell.first().by_name()
+    taken = set().union(*map(_by_name.takes, cell.training_functions())) - {*NOT_PASSED}
+    derived = [value.function for value in cell.values.values() if isinstance(value, declare.Derived)]
+    taken = taken.union(*map(_by_name.takes, derived)) - {"train"}
+    arguments = {name: values[name] for name in sorted(taken & values.keys()) if seen.may_hold_inputs(values[name])}
+    runs = [seen.Run(), seen.Run(tunes=True)] if cell.tune else [seen.Run()]
+    for run in runs if arguments else ():
+        population, evaluated = run.examples(cell.clients)
+        for name, value in list(arguments.items()):
+            if count := seen.count_evaluated(value, population.examples, evaluated):
+                del arguments[name]
+                what = f"its argument {name} holds examples on which it is tested or validated"
+                _effects.caveat(what)
+                messages.warn(
+                    messages.DoubtfulComparison,
+                    f"compare: {cell.label} is flattered, since {what} ({count:,} in seed 0)",
+                    "Give it other examples under a name of your own, or let it take them from its argument `train`",
+                )
