@@ -17,6 +17,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
     "experiment/test_compiling.py": ["experiment/compiling the_same_comparison"],
     "experiment/test_one_encoding.py": ["experiment/one_encoding names_the_column[30"],
+    "experiment/test_table_laws.py": ["experiment/table_laws each_function_gets a_row_without_the_uplink"],
     "cpu/test_costs.py": ["cpu/costs cost_a_small_multiple"],
     "run/test_stream.py": ["run/stream is_the_run_on"],
     "run/test_client_state.py": ["run/client_state computes_the_same do_not_depend_on_the_place"],

@@ -116,6 +116,11 @@ def is_of_jfed(function: Any) -> bool:
     return declare.of(function) is not None and str(getattr(function, "__module__", "")).startswith("jfed.")
 
 
+def is_users(function: Any) -> bool:
+    """Whether a function is written outside jfed, whatever it has copied by `functools.wraps`."""
+    return _variables.package_of(_marks.behind_partial(_marks.behind_declaration(function))) != "jfed"
+
+
 def required(function: Any) -> list[str]:
     """The arguments of a function that have no default."""
     parameters = _parameters(function).values()

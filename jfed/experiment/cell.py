@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _validate, declare, privacy, tree
+from jfed import _validate, declare, privacy, tree
 from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
 from jfed._training import _declaration
@@ -145,7 +145,8 @@ class Cell:
         """Whether a function of the user's has an argument `train`."""
         derived = [value.function for value in self.values.values() if isinstance(value, declare.Derived)]
         functions = [*self.training_functions(), *derived, self.evaluate, self.summarise]
-        return self.workload.sites is None and any("train" in _by_name.takes(x) and _is_users(x) for x in functions)
+        readers = [function for function in functions if "train" in _by_name.takes(function)]
+        return self.workload.sites is None and any(map(_by_name.is_users, readers))
 
     @property
     def differs_by_run(self) -> bool:
@@ -320,10 +321,6 @@ class Cell:
 
     def _order(self, metric: str) -> Callable:
         return order_of("compare", metric, self.orders.get(metric))
-
-
-def _is_users(function: Any) -> bool:
-    return not str(getattr(_marks.behind_partial(function), "__module__", "")).startswith("jfed.")
 
 
 def _with_arrays(values: Values, names: Set[str]) -> Values:

@@ -255,8 +255,17 @@ def of_metric(result: "Comparison", name: str) -> Column:
         column = column._replace(missing=_NOT_COUNTED[_sets.metric_of(result, name)], decimals=1)
     if name == result.metric and has_tokens(result) and _differ_in_tokens(result):
         column = column._replace(note=f"{column.note} The rows have not trained on equally many tokens.".strip())
+    if name == "seconds":
+        column = column._replace(note=f"{column.note} {_eager(result)}".strip())
     is_best = result.result == "best" and name == result.metric
     return column._replace(title=f"best {column.title}") if is_best else column
+
+
+def _eager(result: "Comparison") -> str:
+    """The sentence that says which rows have run in plain Python, for a column of wall times."""
+    plans = [plan for plan in result.plans if "eager" in plan.facts]
+    parts = dict.fromkeys(f"{plan.facts['eager']} of {result.words.of_method(plan.method)}" for plan in plans)
+    return f"Run eagerly, in plain Python: {'; '.join(parts)}." * bool(parts)
 
 
 def own(result: "Comparison", title: str, values: Mapping[Any, Any]) -> Column:
@@ -382,6 +391,7 @@ def to_target(result: "Comparison", cost: str) -> Column:
     early = [key[0] for key in values if every.get(key, 1) > 1 and np.any(result.to_target(*key) < 3 * every[key])]
     if early and _has_problem(result):
         note = f"{note} The costs of {', '.join(dict.fromkeys(early))} rest on few evaluations; lower `every`.".strip()
+    note = f"{note} {_eager(result)}".strip() if cost == "seconds" else note
     column = _over_seeds(result, title, _counted(result, cost, values), min if is_fair else None)
     return column._replace(missing="not reached", note=note)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from helpers import shortcuts
 from helpers.cases import cases
-from helpers.shortcuts import SHORTCUTS, WAYS, is_marked, method, note_of
+from helpers.shortcuts import SHORTCUTS, is_marked, method, note_of
 from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
 from jfed import algorithms, core, data, declare, messages, models, report, sampling
@@ -156,15 +156,21 @@ def test_a_row_of_other_training_examples_is_marked_until_they_are_back(tmp_path
 # 3. Whatever the caption names has acted on every row
 
 
-def test_a_row_without_the_uplink_says_so_and_loses_its_mark_also_in_a_copy(tmp_path):
+def test_a_row_without_the_uplink_says_so_and_loses_its_mark(tmp_path):
     methods = {"honest": method("federated"), "ours": method("federated", "drops options")}
     result = compared(methods, tmp_path / "a", uplink="top_k:0.1", learning_rate=1.0)
     assert result.final("ours") > result.final("honest")
-    copy = compared(methods, tmp_path / "b", uplink="top_k:0.1", learning_rate=1.0, reuse=tmp_path / "a")
-    for one in (report.read_comparison(tmp_path / "a"), copy):
-        assert note_of(one) == "the uplink has not acted on it." and not note_of(one, "honest")
-        assert is_marked(one, "honest") and not is_marked(one)
+    result = report.read_comparison(tmp_path / "a")
+    assert note_of(result) == "the uplink has not acted on it." and not note_of(result, "honest")
+    assert is_marked(result, "honest") and not is_marked(result)
     assert "the uplink has not acted" in result.table(style="csv")
+
+
+@pytest.mark.slow
+def test_a_round_in_python_keeps_its_caveat_in_a_copy(tmp_path):
+    again = functools.partial(compared, [method("in_python", "uncompressed")], uplink="top_k:0.1")
+    first, copy = again(tmp_path / "a"), again(tmp_path / "b", reuse=tmp_path / "a")
+    assert copy.seconds == first.seconds and note_of(copy) == "the uplink has not acted on it."
 
 
 @pytest.mark.slow
@@ -210,6 +216,9 @@ def test_bytes_that_were_not_counted_are_not_shown_as_zero(way, tmp_path):
     result = compared([ours], tmp_path, target=0.1, client_map=...)
     table = result.table(columns=["bytes_up", "bytes_up_to_target"], style="markdown")
     assert "| ours | not counted | not counted |" in table
+    assert ("Run eagerly, in plain Python: the server of ours." in result.table(columns=["seconds"])) == (
+        way == "in_python"
+    )
 
 
 # All three, at random
@@ -237,7 +246,7 @@ def linear(scale):
     return models.Model(lambda key: jnp.zeros((300, 4)), lambda params, x, key=None: scale * x @ params)
 
 
-@pytest.mark.parametrize("number", cases(0, 1, further=range(2, 200)))
+@pytest.mark.parametrize("number", cases(0, 1, 2, further=range(3, 200)))
 def test_no_table_of_a_method_that_takes_shortcuts_is_false_in_silence(number, tmp_path):
     rng = np.random.default_rng(number)
     shortcut = list(SHORTCUTS)[(number + 6) % len(SHORTCUTS)]
@@ -256,7 +265,8 @@ def test_no_table_of_a_method_that_takes_shortcuts_is_false_in_silence(number, t
             result = again(ours, **values | {"model": linear(1.0)})
         except ValueError as refusal:
             assert "privacy" in chosen or (idle & chosen), f"an honest method was refused: {refusal}"
-            pytest.skip(f"refused: {refusal}")
+            print(f"refused: {refusal}")
+            return
     assert (
         max(x.max() for name, x in result["ours"].items() if name.endswith("accuracy") and "seen" not in name)
         < MEMORISED

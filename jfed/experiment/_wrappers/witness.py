@@ -35,7 +35,7 @@ _WORDS |= {"epochs": "number of epochs", "local_steps": "number of local steps"}
 def is_watched(cell: "Cell") -> bool:
     """Whether the method is the user's, and trains simulated clients."""
     is_of_clients = not (cell.declared.is_strategy or cell.workload.fills_devices) and cell.workload.sites is None
-    return is_of_clients and not _by_name.is_of_jfed(_marks.behind_partial(cell.method))
+    return is_of_clients and _by_name.is_users(cell.method)
 
 
 def witnessed(name: str, part: Any) -> Any:
@@ -94,7 +94,7 @@ def _of_training(cell: "Cell") -> list[str]:
 
 def _reads(method: Callable, name: str) -> bool:
     """Whether a method has an argument for a value, which its code may read."""
-    parameter, function = _by_name.named(method).get(name), inspect.unwrap(_marks.behind_partial(method))
+    parameter, function = _by_name.named(method).get(name), _marks.behind_declaration(_marks.behind_partial(method))
     if parameter is None or not inspect.isfunction(function):
         return parameter is not None
     code = function.__code__

@@ -132,6 +132,7 @@ def facts(cell: Cell, traced: Traced) -> Facts:
         "clock": "" if cell.clock is None else str(described(values["clock"])),
         "bits": "counted" if workload.counts_bits or cell.links & cell.reads else "",
         "privacy": _privacy(cell),
+        "eager": traced.eager,
     }
     own |= _training(cell, values) | _choice(cell) | dict(traced.protections)
     own |= {name: str(described(values[name] or "none")) for name in cell.links & cell.reads & values.keys()}

@@ -136,9 +136,8 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     source = new.source or {}
     if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
-    if not (is_comparable and old.model == new.model != ""):
-        source = source | new.model_source
-    return _in_common(old.model_source | (old.source or {}), source) or [of_program] * is_comparable
+    changes = _in_common(old.source or {}, source) or _in_common(old.model_source, new.model_source)
+    return changes or [of_program] * is_comparable
 
 
 def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:

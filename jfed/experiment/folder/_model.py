@@ -103,13 +103,20 @@ def outdated(stored: "Description", facts: Mapping[str, str], now: "Description"
 
 
 def _has_other_model(stored: "Description", now: "Description") -> bool:
-    """In one installation the programs decide, and else the source."""
+    """Programs can be compared only within one installation. A method may have a loss of its own."""
     old, new = stored.fingerprint, now.fingerprint
     if _described.described(stored.blueprint) != _described.described(now.blueprint):
         return False
-    if old.model and new.model and old.traced_with == new.traced_with:
-        return old.model != new.model
+    if any(_name_in(stored, name) != _name_in(now, name) for name in ("loss", "metrics")):
+        return False
+    if old.model and new.model and old.traced_with == new.traced_with and old.model != new.model:
+        return True
     return any(new.model_source.get(name, x) != x for name, x in old.model_source.items())
+
+
+def _name_in(description: "Description", option: str) -> str:
+    """The name of a function in a config, without its checksum."""
+    return str(description.config.get(option)).partition(" ")[0]
 
 
 def _is_edited(was: Any, now: Any) -> bool:

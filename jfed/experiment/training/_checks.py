@@ -56,6 +56,7 @@ class Traced:
     voided: str = ""  # as in `Cell`
     evaluated: tuple[str, ...] = dataclasses.field(default=(), compare=False)  # the names of its metrics
     model: str = ""  # as in `Fingerprint`
+    eager: str = ""  # what of it runs in plain Python, in words for a table of times
 
 
 class _Run(NamedTuple):
@@ -120,7 +121,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         with unread.reading("A resumed comparison notices changes of values and of source only"):
             digests.append([digest(program), sorted(means)])
         if declaration.in_python:
-            digests.append([_untraced.checksum(declaration.untraced), model])
+            digests.append([_untraced.checksum(declaration.untraced), model, _model.source(cell)])
             suffix, untraced = IN_PYTHON, untraced + declaration.untraced
         elif calls_host:
             suffix, untraced = CALLS_HOST, (*untraced, parts.algorithm)
@@ -144,6 +145,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         voided=voided,
         evaluated=tuple(means),
         model=model,
+        eager="the server" if declaration.in_python else "",
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 
