@@ -81,7 +81,6 @@ class Marks(Interface):
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
     covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`
     origin: Any = None  # the public call that has made it; see `_origins`
-    witnesses: Callable | None = None  # it only reports the calls of that function; see `_training/_effects`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 
 

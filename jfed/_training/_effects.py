@@ -10,6 +10,7 @@ The table then says so, and the row takes no mark as the best. Outside a compari
 
 import contextlib
 import contextvars
+import inspect
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal, NamedTuple
 
@@ -55,7 +56,14 @@ def witnessed(function: Callable, *names: str) -> Callable:
         report(Event("acted", name) for name in names)
         return function(*args, **kwargs)
 
-    return _marks.add(_marks.in_place_of(function, witness), witnesses=function)
+    return _marks.in_place_of(function, witness)
+
+
+def behind_witness(function: Any) -> Any:
+    """The function that a result of `witnessed` calls; any other value as it is."""
+    while inspect.isfunction(function) and function.__code__ in witnessed.__code__.co_consts:
+        function = inspect.getclosurevars(function).nonlocals["function"]
+    return function
 
 
 def caveats(events: Iterable[Event]) -> list[str]:

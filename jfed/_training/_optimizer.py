@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _axis, _marks, _reverse, _validate, messages, tree
-from jfed._training import _keys
+from jfed import _axis, _reverse, _validate, messages, tree
+from jfed._training import _effects, _keys
 from jfed.core import Tree
 
 _ASKS_FOR_MORE = re.compile(
@@ -74,9 +74,7 @@ def links(transform: Any) -> list[Callable]:
     >>> len(links(optax.chain(optax.identity(), optax.chain(optax.scale(2.0), optax.clip(1.0)))))
     2
     """
-    update = getattr(transform, "update", transform)
-    if (inner := _marks.of(update).witnesses) is not None:
-        return links(inner)
+    update = _effects.behind_witness(getattr(transform, "update", transform))
     code = getattr(update, "__code__", None)
     if code is optax.identity().update.__code__:
         return []

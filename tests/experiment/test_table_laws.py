@@ -6,14 +6,17 @@ import warnings
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from helpers import shortcuts
 from helpers.cases import cases
 from helpers.shortcuts import SHORTCUTS, is_marked, method, note_of
 from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
-from jfed import algorithms, core, data, declare, messages, models, report, sampling
+from jfed import aggregate, algorithms, core, data, declare, messages, models, report, sampling
+from jfed._training import _optimizer
 from jfed.experiment._workloads.seen import Run
+from jfed.experiment._wrappers.witness import witnessed
 from jfed.experiment.folder import _revisions
 
 CLIENTS = data.population(TRAIN, [40] * 6)
@@ -164,6 +167,11 @@ def test_a_row_without_the_uplink_says_so_and_loses_its_mark(tmp_path):
     assert note_of(result) == "the uplink has not acted on it." and not note_of(result, "honest")
     assert is_marked(result, "honest") and not is_marked(result)
     assert "the uplink has not acted" in result.table(style="csv")
+
+
+def test_a_witness_hides_no_link_of_a_chain():
+    chain = optax.chain(aggregate.median(), optax.scale(2.0))
+    assert _optimizer.links(witnessed("aggregator", witnessed("server", chain))) == _optimizer.links(chain)
 
 
 @pytest.mark.slow
