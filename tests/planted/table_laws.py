@@ -24,7 +24,7 @@ FAULTS = [
         "jfed/experiment/training/_checks.py",
         "model, _model.source(cell)]",
         "]",
-        f"{_LAWS} -k trains_anew_or_is_marked[in_python",
+        "tests/pytorch/test_edits.py -k in_python-forward",
     ),
     Fault(
         "table laws: a copied run forgets what has acted on it",
