@@ -13,7 +13,7 @@ import optax
 from optax.contrib import ScheduleFreeState
 
 from jfed import _axis, _reverse, _validate, messages, tree
-from jfed._training import _keys
+from jfed._training import _effects, _keys
 from jfed.core import Tree
 
 _ASKS_FOR_MORE = re.compile(
@@ -74,7 +74,7 @@ def links(transform: Any) -> list[Callable]:
     >>> len(links(optax.chain(optax.identity(), optax.chain(optax.scale(2.0), optax.clip(1.0)))))
     2
     """
-    update = getattr(transform, "update", transform)
+    update = _effects.behind_witness(getattr(transform, "update", transform))
     code = getattr(update, "__code__", None)
     if code is optax.identity().update.__code__:
         return []

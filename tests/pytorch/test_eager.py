@@ -142,9 +142,10 @@ def test_a_part_of_the_weights_and_arrays_whose_shapes_depend_on_data_reach_the_
     assert state.server["rows"] == [int((y == 0).sum()) for y in np.split(IMAGES["y"], [16, 40])]
 
 
-def ours(work, model, learning_rate, batch_size, **options):
+def ours(work, model, learning_rate, batch_size, epochs, **options):
     def client(net, dataset):
-        one_epoch(net, DataLoader(dataset, batch_size), torch.optim.SGD(net.parameters(), learning_rate))
+        for _ in range(epochs):
+            one_epoch(net, DataLoader(dataset, batch_size), torch.optim.SGD(net.parameters(), learning_rate))
         return net
 
     return algorithms.eager(client, work, model, **options)
@@ -176,6 +177,16 @@ def test_in_a_comparison_it_has_the_row_of_fedavg(options):
     result = run.compare({"fedavg": "fedavg", "ours": ours}, table_net, TABLE, **SMALL | options)
     for name in {"loss", "bytes_up", "bytes_down", "epsilon", "simulated_seconds"} & result["fedavg"].keys():
         np.testing.assert_allclose(result["ours"][name], result["fedavg"][name], rtol=1e-4, err_msg=name)
+    assert "cannot be marked" not in str(result)
+
+
+def test_the_table_names_the_options_that_a_client_ignores_and_that_it_ran_eagerly():
+    def own_rate(work, model, **options):
+        return algorithms.eager(plain, work, model, **options)
+
+    result = run.compare({"fedavg": "fedavg", "ours": own_rate}, table_net, TABLE, **SMALL, learning_rate=5.0)
+    table = " ".join(result.table(columns=["accuracy", "seconds"]).split())
+    assert "the learning rate has not acted" in table and "the server and the clients of ours" in table
 
 
 @pytest.mark.parametrize(

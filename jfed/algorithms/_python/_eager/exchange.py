@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _marks, messages, tree
-from jfed._training import _exchanges, _keys
+from jfed._training import _effects, _exchanges, _keys
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._clients import Asked, Clients, Slot, by_downlink, from_exact
@@ -107,6 +107,7 @@ class EagerClients(Clients):
         client = jax.tree.map(lambda x: x[0], self._cohort_of([slot], 1))
         attack = _marks.of(method.work.finish).poisons
         attacks = attack is not None and bool(attack.is_malicious(shared, client))
+        _effects.report([_effects.Event("acted", "attack")] * (attack is not None))
         if attacks:
             rows = _poisoned(attack, method.work, shared, client, rows)
         stored = self.stored[STATES].get(slot.id)
@@ -119,6 +120,7 @@ class EagerClients(Clients):
                 "client in Python does not read them",
                 "Give it the argument `steps`",
             )
+            _effects.caveat("its clients do all their work, also where they are to straggle")
         is_changed = attacks or (task.compressed and "uplink" in method.options)
         if is_changed and params is not None and result.weights is not None and result.first is None:
             messages.warn(
