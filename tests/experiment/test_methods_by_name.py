@@ -219,7 +219,7 @@ def test_every_function_that_makes_an_algorithm_of_a_work_is_declared():
     signatures = {name: inspect.signature(x) for name, x in public.items() if inspect.isfunction(x)}
     makers = {
         name for name, one in signatures.items() if one.return_annotation is Algorithm and "work" in one.parameters
-    } - {"build", "in_python"}
+    } - {"build", "eager", "in_python"}
     assert len(makers) > 50 and makers | {*FROZEN, *LOCAL, *NEEDS, *QUICK} <= registry.spellings("method").keys()
 
 

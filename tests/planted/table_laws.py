@@ -24,7 +24,7 @@ FAULTS = [
         "jfed/experiment/training/_checks.py",
         "model, _model.source(cell)]",
         "]",
-        "tests/pytorch/test_edits.py -k in_python-forward",
+        "tests/pytorch/test_edits.py -k an_edited_module",
     ),
     Fault(
         "table laws: a copied run forgets what has acted on it",
