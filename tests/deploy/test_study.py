@@ -74,6 +74,7 @@ STUDIES = {
 
 
 @pytest.mark.parametrize("kind", cases("amounts", further=[kind for kind in STUDIES if kind != "amounts"]))
+@pytest.mark.filterwarnings("ignore:.*'switzerland' has no auc")  # on its few validation rows
 def test_the_sites_train_test_and_keep_the_model_of_the_simulation(kind, folder):
     for site in studies.SITES:
         header, *rows = (folder / f"{site}.csv").read_text().splitlines(True)

@@ -239,10 +239,8 @@ class Sites:
     def _warn_of_undefined(self, client: int, metrics: list[str], *, is_empty: bool) -> None:
         """Says why a site has no score, unless its model has diverged, which the table says."""
         if is_empty or "loss" not in metrics:
-            why = "no test rows" if is_empty else "too few classes among its test rows"
-            what = (
-                f"compare(listen=...): site {self.names[client]!r} has no {metrics[0]}, since it has {why} to test on"
-            )
+            why = "no rows" if is_empty else "too few classes among its rows"
+            what = f"compare(listen=...): site {self.names[client]!r} has no {metrics[0]}, since it has {why} to score"
             messages.warn(messages.DoubtfulData, what, "The mean over sites leaves it out")
 
     def _waited_for(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
