@@ -9,8 +9,8 @@ all 60,000 images of Fashion-MNIST. For two CPU cores the script trains one hidd
 images that come with jfed, averaged to 14 x 14 pixels; `--full --model cnn` is nearer to the benchmark, on an
 accelerator. Each method and split has the better of two learning rates and FedProx the best of four mu, by final test
 accuracy, which flatters all and FedProx most. With momentum SCAFFOLD divides by the length of a client's path, as
-FedNova does. In the benchmark one class a client is by far the hardest split; for this small network it is about as
-hard as two classes, if the learning rate is the lower one.
+FedNova does. In the benchmark one class a client is by far the hardest split; for this small network it is only a
+little harder than two classes, if the learning rate is the lower one.
 
 Command: python -m jfed niid_bench  # eight minutes on two CPU cores
 
