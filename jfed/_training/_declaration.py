@@ -384,6 +384,11 @@ def _with_test_of(before: Algorithm, after: Algorithm, declaration: Declaration)
 
 def traffic(messages: Sequence[Message], now: Round) -> Traffic:
     """Adds up the bytes of the messages that a round is charged."""
+    if now.measured is None and any(one.up is _measured_up or one.down is _measured_down for one in messages):
+        raise ValueError(
+            "A function around a round returns no metric 'traffic', which a downlink needs to count bytes. Return the "
+            "metrics of the round inside it."
+        )
     return _added([message for message in messages if message.when != "test"], now, now.cohort.ids)
 
 
