@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from released import partitions
+from released import partitions, partitions_of_scripts
 
 from jfed import experiment, messages, report
 from jfed.experiment.folder._target import Target
@@ -15,12 +15,12 @@ from jfed.experiment.folder._target import Target
 pytestmark = pytest.mark.slow
 
 KEEPS = "began with the partition.classes of jfed 0.7"
-GIVEN = partitions.comparisons()
 
 
 @pytest.fixture
 def stored(tmp_path):
-    shutil.unpack_archive(Path(__file__).parent / "released" / "partitions_522a9e8.zip", tmp_path)
+    for name in ("partitions", "partitions_of_scripts"):
+        shutil.unpack_archive(Path(__file__).parent / "released" / f"{name}_522a9e8.zip", tmp_path)
     return tmp_path
 
 
@@ -35,19 +35,29 @@ def ends_and_warnings(*arguments, **options):
     return np.array(ends), sum(KEEPS in str(one.message) for one in caught)
 
 
-@pytest.mark.parametrize("name", ["by_name", "by_partition", "by_seed", "graph", "convex", "iid"])
+@pytest.mark.parametrize("name", ["by_name", "by_partition", "by_seed", "graph", "convex", "population", "iid"])
 def test_further_rounds_seeds_and_methods_have_the_clients_of_the_release(name, stored):
-    ends_and_warnings(GIVEN[name], stored / name, ["fedavg"], resume=True, seeds=1)  # which writes its cell anew
-    ends, warned = ends_and_warnings(GIVEN[name], stored / name, resume=True)
+    ends_and_warnings(
+        partitions.comparisons()[name], stored / name, ["fedavg"], resume=True, seeds=1
+    )  # which writes its cell anew
+    ends, warned = ends_and_warnings(partitions.comparisons()[name], stored / name, resume=True)
     np.testing.assert_allclose(ends, later(stored, name), rtol=1e-4)
     assert warned == (name != "iid") == (KEEPS in str(report.warnings_of(stored / name)))
 
 
-def test_clients_that_were_drawn_before_the_call_are_refused_with_the_option_that_resumes_them(stored):
-    with pytest.raises(ValueError, match="give it as_in_0_7=True"):
-        partitions.ends(GIVEN["population"], stored / "population", resume=True)
-    ends = partitions.ends(partitions.comparisons(as_in_0_7=True)["population"], stored / "population", resume=True)
-    np.testing.assert_allclose(ends, later(stored, "population"), rtol=1e-4)
+@pytest.mark.parametrize("name", ["recorded", "over_seeds", "drawn_before_over_seeds", "recorded_iid"])
+def test_the_runs_of_a_script_go_on_with_the_clients_of_the_release(name, stored):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        ends = getattr(partitions_of_scripts, name)(stored / name, rounds=4)
+    np.testing.assert_allclose(ends, json.loads((stored / "later_of_scripts.json").read_text())[name], rtol=1e-4)
+    assert any(KEEPS in str(one.message) for one in caught) == (name != "recorded_iid")
+
+
+def test_clients_that_cannot_be_made_again_are_refused_with_the_option_that_resumes_them(stored):
+    with pytest.raises(ValueError, match="as_in_0_7=True"):
+        partitions_of_scripts.halved(stored / "halved", rounds=4)
+    ends = partitions_of_scripts.halved(stored / "halved", rounds=4, as_in_0_7=True)
+    np.testing.assert_allclose(ends, json.loads((stored / "later_of_scripts.json").read_text())["halved"], rtol=1e-4)
 
 
 def test_a_script_that_resumes_draws_its_clients_as_the_release_did(stored, monkeypatch):
@@ -67,16 +77,18 @@ def test_a_new_comparison_takes_neither_the_runs_nor_the_partition_of_the_releas
     options = {"methods": ["fedavg"], "rounds": 2, "seeds": 1}
     former = report.read_comparison(stored / "by_name").cells[0].curves["loss"][0, -1]
     for further in ({"reuse": stored / "by_name"}, {"resume": True}):
-        ends, warned = ends_and_warnings(GIVEN["by_name"], stored / "new", **options, **further)
+        ends, warned = ends_and_warnings(partitions.comparisons()["by_name"], stored / "new", **options, **further)
         assert not warned and abs(ends.item() - former) > 1e-3
 
 
 def test_a_model_of_the_release_is_known_to_have_seen_the_test_examples_of_a_new_partition(stored):
     with pytest.warns(messages.DoubtfulComparison, match="partition.classes has changed since jfed 0.7"):
-        partitions.ends(GIVEN["by_name"], stored / "new", ["fedavg"], seeds=1, start_from=stored / "by_name")
+        partitions.ends(
+            partitions.comparisons()["by_name"], stored / "new", ["fedavg"], seeds=1, start_from=stored / "by_name"
+        )
 
 
 def test_a_repetition_has_the_partition_of_the_folder_that_it_repeats(stored):
     out = Target(stored / "again", repeats=stored / "by_name")
-    ends, warned = ends_and_warnings(GIVEN["by_name"], out, ["fedavg"], seeds=1)
+    ends, warned = ends_and_warnings(partitions.comparisons()["by_name"], out, ["fedavg"], seeds=1)
     assert warned == 1 and ends.item() == pytest.approx(later(stored, "by_name")[0, 0], rel=1e-4)

@@ -4,8 +4,12 @@ Notation: N clients, K labels, k labels for each client; `count`, [K], holds the
 holds the labels of each client, and -1 in a place that stays empty.
 """
 
+import collections
 import contextvars
+import copy
+import functools
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -13,6 +17,42 @@ ON_FORMER_DRAW: contextvars.ContextVar[Callable[[], None] | None] = contextvars.
 """While this holds a function, `classes` calls it and draws by `as_in_0_7`, so that stored runs keep their clients."""
 
 _EMPTY = -1
+
+
+class Draw(NamedTuple):
+    """A result of `classes`, by which a run of version 0.7 finds its clients if its script has drawn them already."""
+
+    label: np.ndarray  # [E], the rank of each row's label
+    owner: np.ndarray  # [E]
+    former: Callable[[], np.ndarray] | None  # draws the owners as 0.7 did; None if `owner` is that draw
+
+
+LAST_DRAWS: collections.deque[Draw] = collections.deque(maxlen=16)
+
+
+def drawn(rng: np.random.Generator, label: np.ndarray, num_clients: int, k: int, *, is_former: bool) -> np.ndarray:
+    """Returns the owner of each row, and adds the draw to `LAST_DRAWS`; `label`, [E], counts from 0 without a gap."""
+    label = label.astype(np.min_scalar_type(label.max()))
+    former = functools.partial(_owner_of_rows, rng, label, num_clients, k, is_former=True)
+    owner = _owner_of_rows(rng, label, num_clients, k, is_former=is_former)
+    LAST_DRAWS.append(Draw(label, owner, None if is_former else former))
+    return owner
+
+
+def _owner_of_rows(
+    rng: np.random.Generator, label: np.ndarray, num_clients: int, k: int, *, is_former: bool
+) -> np.ndarray:
+    rng, count = copy.deepcopy(rng), np.bincount(label)  # each call gives the same draw
+    if is_former:
+        shuffled, owners = as_in_0_7(rng, count, num_clients, k)
+    else:
+        shuffled = rng.permutation(label.size)
+        owners = as_in_niid_bench(rng, count, num_clients, k)
+    owner = np.empty(label.size, np.int32)
+    by_label = np.split(shuffled[np.argsort(label[shuffled], kind="stable")], np.cumsum(count)[:-1])
+    for rows, clients in zip(by_label, owners, strict=True):
+        owner[rows] = np.resize(clients, rows.size)
+    return owner
 
 
 def as_in_niid_bench(rng: np.random.Generator, count: np.ndarray, num_clients: int, k: int) -> list[np.ndarray]:

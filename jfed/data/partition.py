@@ -138,16 +138,8 @@ def classes(
     on_former_draw = _label_owners.ON_FORMER_DRAW.get()
     if on_former_draw and not as_in_0_7:
         on_former_draw()
-    if as_in_0_7 or on_former_draw:
-        shuffled, owners = _label_owners.as_in_0_7(rng, count, num_clients, classes_per_client)
-    else:
-        shuffled = rng.permutation(labels.size)
-        owners = _label_owners.as_in_niid_bench(rng, count, num_clients, classes_per_client)
-    owner = np.empty(labels.size, np.int32)
-    by_label = np.split(shuffled[np.argsort(label[shuffled], kind="stable")], np.cumsum(count)[:-1])
-    for rows, clients in zip(by_label, owners, strict=True):
-        owner[rows] = np.resize(clients, rows.size)
-    return owner
+    is_former = as_in_0_7 or on_former_draw is not None
+    return _label_owners.drawn(rng, label, num_clients, classes_per_client, is_former=is_former)
 
 
 def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, min_size: int = 1) -> np.ndarray:

@@ -213,7 +213,8 @@ def compare(
         target = _target.target(options, job, retrains=_is_on(options, "retrain_changed"))
         options = _with_patience(design, options)
         if target.resumes and target.folder is not None:
-            options = _released.with_former_reading(options, target.folder)
+            with messages.collected(doubts.append):
+                options = _released.with_former_reading(options, target.folder)
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _kind_of_result(options.get("result"), last, followed) == "validation"
         is_dry = _dry_run.is_asked(options.get("dry_run"))

@@ -17,6 +17,7 @@ from jfed._training import _choices
 from jfed.core import Algorithm, Population, Sampler, Traffic, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
+from jfed.experiment._released import as_first_drawn
 from jfed.experiment.throughput import Throughput
 from jfed.experiment.training import _beginning
 from jfed.experiment.training._deployment import Deployment
@@ -184,6 +185,8 @@ def record(
     if ahead and donate:
         raise ValueError("record(ahead=True, donate=True): the next rounds would delete the state. Leave donate out.")
     evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
+    with _doubts.kept(run.folder, writer=run.writer):
+        population = as_first_drawn(population, run.folder)
     older = jax.live_arrays()
     if run.writer:
         _doubts.keep(run.folder, messages.doubts_of((population, params)))

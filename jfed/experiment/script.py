@@ -350,7 +350,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         _doubts.keep(whole.folder, _COMMAND.get().doubts)
         _save_options(whole, options.out)
     try:
-        with _doubts.kept(whole.folder, writer=whole.writer):
+        with _doubts.kept(whole.folder, writer=whole.writer), _released.partitions_of_script(whole.folder):
             yield whole, settings
     except (ValueError, OSError):
         results = ("**/metrics.jsonl", "*/summary.json", "*/grid.json", "*/tuned.json")

@@ -138,6 +138,7 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
         raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"config": config, "environment": _environment(), "format": _formats.RUN}
+    content["partitions"] = _formats.PARTITIONS
     if not (folder.name == f"seed_{config.get('seed')}" and has_former_defaults(folder.parent)):
         content["defaults"] = _formats.DEFAULTS
     _files.write(folder / "config.json", json.dumps(content | more, indent=2))

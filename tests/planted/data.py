@@ -913,4 +913,18 @@ FAULTS = [
         "False",
         "tests/test_released_partitions.py -k neither",
     ),
+    Fault(
+        "classes: a script's rows go back to their former owners in another order",
+        "jfed/experiment/_released/_partitions.py",
+        "rows[np.argsort(by_client)]",
+        "rows",
+        "tests/test_released_partitions.py -k 'go_on and recorded'",
+    ),
+    Fault(
+        "classes: a script's run on another partition is taken for a former draw",
+        "jfed/experiment/_released/_partitions.py",
+        "np.isin(who.astype(np.int64) * num_labels + ranks, drawn).all()",
+        "np.isin(who.astype(np.int64) * num_labels + ranks, drawn).any()",
+        "tests/test_released_partitions.py -k recorded_iid",
+    ),
 ]

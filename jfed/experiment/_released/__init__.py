@@ -14,7 +14,7 @@ from jfed import algorithms, declare, messages
 from jfed.experiment import _by_name, _described
 from jfed.experiment._released import _checksums, _format1, _heads
 from jfed.experiment._released._epsilons import restate_epsilons
-from jfed.experiment._released._partitions import partitions_of_comparison, partitions_of_script
+from jfed.experiment._released._partitions import as_first_drawn, partitions_of_comparison, partitions_of_script
 from jfed.experiment._released._protections import with_stored_defaults
 from jfed.experiment._released._readings import other_readings, with_former_reading
 from jfed.experiment._released._stages import with_stored_lists
@@ -27,6 +27,7 @@ from jfed.experiment.folder._identity import Description
 from jfed.report._folder import _plain
 
 __all__ = [
+    "as_first_drawn",
     "other_readings",
     "partitions_of_comparison",
     "partitions_of_script",

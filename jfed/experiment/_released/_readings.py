@@ -10,6 +10,7 @@ from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import _corpus, _splits
 from jfed.data._corpus import _documents
+from jfed.experiment._released._partitions import as_first_drawn
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment._workloads.words import NextWords
 from jfed.experiment.cell import Cell
@@ -22,6 +23,8 @@ def with_former_reading(options: dict[str, Any], out: Path) -> dict[str, Any]:
     A table that is read already is refused if it has them as numbers. Texts are cut as the runs cut them.
     """
     train = options["train"]
+    if isinstance(train, Population):
+        return options | {"train": as_first_drawn(train, out)}
     if files := _trained_on_all_splits(train, out):
         messages.note(f"The held-out files of {train} stay among the training texts, as in the runs of {out}.")
         return {"data_name": _files.located(train).absolute().name} | options | {"train": _splits.as_text(files)}
