@@ -288,6 +288,7 @@ def _compared(
         settings=design.settings,
         reuses=target.reuses,
         lists_only_own=target.is_experiment,
+        shared=shared.keys(),
     )
     if isinstance(out, report.Run):
         whole = out

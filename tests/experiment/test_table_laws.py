@@ -1,6 +1,8 @@
 """No method sees what it is tested on, every row is of the present code, and what a caption names has acted."""
 
+import collections
 import functools
+import linecache
 import warnings
 
 import jax
@@ -127,6 +129,25 @@ def test_another_argument_with_such_examples_is_warned_of(values, tmp_path):
         compared([ours], tmp_path, client_map=..., **values)
 
 
+@pytest.mark.parametrize("public", [TEST["x"], collections.namedtuple("Pair", "x y")(**TEST)], ids=["array", "pair"])
+def test_so_is_one_that_is_bound_to_the_method(public, tmp_path):
+    ours = functools.partial(lambda work, public: algorithms.fedavg(work), public=public)
+    with pytest.raises(messages.DoubtfulComparison, match="ours is flattered, since its argument public"):
+        compared({"ours": ours}, tmp_path, client_map=...)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first, second", [({}, {"server_data": 0.1}), ({"server_data": 0.1}, {})])
+def test_an_initial_model_that_has_seen_the_test_examples_is_found_beside_server_data(first, second, tmp_path):
+    def ours(work, labelled=None):
+        return algorithms.fedavg(work)
+
+    compared([ours], tmp_path / "a", client_map=..., keep_models=True, **first)
+    with pytest.warns(messages.DoubtfulComparison, match="hold out for the test"):
+        result = compared([ours], tmp_path / "b", client_map=..., test=0.25, start_from=tmp_path / "a", **second)
+    assert "initial model has trained on its test examples" in note_of(result)
+
+
 # 2. Every row is of the code, the model and the data as they are now
 
 
@@ -156,6 +177,37 @@ def test_a_row_of_other_training_examples_is_marked_until_they_are_back(tmp_path
     assert not note_of(compared({"ours": "fedavg"}, tmp_path, resume=True, retrain_changed=True), "other")
 
 
+@pytest.mark.slow
+def test_a_row_of_a_setting_that_the_call_does_not_name_is_marked_too(tmp_path):
+    again = functools.partial(compared, ["fedavg"], tmp_path, resume=True, retrain_changed=True)
+    skew = {"skew": {"partition": "dirichlet:1"}}
+    again(model=model_of_cell("tanh"), settings={"iid": {"partition": "iid"}} | skew)
+    assert "Note" not in again(model=model_of_cell("tanh"), settings=skew).table()
+    assert "before a change of the model" in again(model=model_of_cell("cos"), settings=skew).table()
+
+
+def augmentation(text, scale):
+    """A lambda as IPython defines it, with its source in the cache of lines."""
+    source, name = f"lambda key, x: {text}\n", f"<cell {text}>"
+    linecache.cache[name] = (len(source), None, [source], name)
+    return eval(compile(source, name, "eval"), {"SCALE": scale, "__name__": "__main__"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text, scale", [("SCALE * x", 1.0), ("SCALE * x", 0.0), ("SCALE + x", 1.0)])
+def test_a_row_is_marked_after_an_edit_of_a_shared_lambda_or_of_its_variables(text, scale, tmp_path):
+    compared({"other": "fedavg"}, tmp_path, augment=augmentation("SCALE * x", 1.0))
+    result = compared({"ours": "fedavg"}, tmp_path, resume=True, augment=augmentation(text, scale))
+    assert ("change of the augment" in note_of(result, "other")) == ((text, scale) != ("SCALE * x", 1.0))
+
+
+@pytest.mark.slow
+def test_methods_with_their_own_variants_of_one_function_are_not_marked(tmp_path):
+    for label, text in {"other": "x", "ours": "2 * x"}.items():
+        result = compared({label: {"method": "fedavg", "augment": augmentation(text, 1.0)}}, tmp_path, resume=True)
+    assert not note_of(result, "other")
+
+
 # 3. Whatever the caption names has acted on every row
 
 
@@ -167,6 +219,13 @@ def test_a_row_without_the_uplink_says_so_and_loses_its_mark(tmp_path):
     assert note_of(result) == "the uplink has not acted on it." and not note_of(result, "honest")
     assert is_marked(result, "honest") and not is_marked(result)
     assert "the uplink has not acted" in result.table(style="csv")
+
+
+@pytest.mark.slow
+def test_a_sampler_that_ignores_the_cohort_is_noted_and_an_uplink_of_central_training_is_not(tmp_path):
+    result = compared({"ours": "fedavg"}, tmp_path / "a", sampler=lambda work, cohort: sampling.full(steps=work.steps))
+    assert note_of(result) == "the cohort has not acted on it."
+    assert not note_of(compared({"ours": "centralised"}, tmp_path / "b", cohort=..., uplink="top_k:0.1"))
 
 
 def test_a_witness_hides_no_link_of_a_chain():

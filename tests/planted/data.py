@@ -918,7 +918,7 @@ FAULTS = [
         "jfed/experiment/_released/_partitions.py",
         "rows[np.argsort(by_client)]",
         "rows",
-        "tests/test_released_partitions.py -k 'go_on and recorded'",
+        "tests/test_released_partitions.py -k script_go_on",
     ),
     Fault(
         "classes: a script's run on another partition is taken for a former draw",

@@ -297,6 +297,7 @@ class Workloads:
 
     def _new(self, request: Request) -> Workload:
         request, meaning = self._encoded(request)
+        whole = request.options["train"]
         request, at_server = server_data.held_out(request)
         if isinstance(request.options["train"], Workload):
             workload = _ready_made(request)
@@ -319,7 +320,7 @@ class Workloads:
             raise ValueError(f"compare({name}): it needs a table. Give data=adult, or a file and its `parties`.")
         if at_server is not None:
             fields: Values = {"exposes": server_data.EXPOSES, "reads": workload.reads | {"server_data"}}
-            workload = dataclasses.replace(workload, at_server=at_server, **fields)
+            workload = dataclasses.replace(workload, at_server=at_server, with_server_data=whole, **fields)
         if not isinstance(request.options["train"], Workload):
             has_test_sites = self.data.has_test_sites and request.options["test"] is self.data.test
             workload = dataclasses.replace(workload, encoding=meaning, has_test_sites=has_test_sites)

@@ -1,7 +1,7 @@
 """The examples that the functions of a method get: none on which the same run is tested or validated."""
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -75,7 +75,7 @@ def count_evaluated(value: Any, trained: Tree, evaluated: Tree) -> int:
 
 def may_hold_inputs(value: Any) -> bool:
     """Whether an argument is an array, or of a type in which `count_evaluated` looks for some."""
-    return _is_array(value) or type(value) in (list, tuple, dict) or isinstance(value, Population)
+    return _is_array(value) or isinstance(value, list | tuple | dict)
 
 
 def _inputs(examples: Tree) -> list[Any]:
@@ -87,9 +87,13 @@ def _inputs(examples: Tree) -> list[Any]:
 def _arrays_like(inputs: Any, value: Any) -> list[Any]:
     """The arrays in a value whose rows could be such inputs."""
     if may_hold_inputs(value) and not _is_array(value):
-        return [x for part in (value.values() if type(value) is dict else value) for x in _arrays_like(inputs, part)]
+        return [x for part in (_parts(value)) for x in _arrays_like(inputs, part)]
     is_alike = _is_array(value) and value.ndim == inputs.ndim and value.shape[1:] == inputs.shape[1:]
     return [value] if is_alike and value.dtype.kind == inputs.dtype.kind else []
+
+
+def _parts(container: list | tuple | dict) -> Iterable[Any]:
+    return container.values() if isinstance(container, dict) else container
 
 
 def _is_array(value: Any) -> bool:

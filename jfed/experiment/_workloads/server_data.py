@@ -16,6 +16,7 @@ from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import length
 from jfed.experiment._workloads.request import Request
+from jfed.experiment._workloads.workload import Workload
 
 EXPOSES = "its server holds examples of the clients, which no noise covers. Leave out server_data."
 
@@ -32,8 +33,7 @@ def held_out(request: Request) -> tuple[Request, Tree]:
         return request, None
     if not (isinstance(share, float) and 0 < share < 1):
         raise ValueError(f"compare(server_data={_validate.shown(share)}): it is a share of the examples; 0.1 is usual.")
-    is_arrays = isinstance(train, Population) or (isinstance(train, Mapping) and "x" in train)
-    if not is_arrays or request.data.text is not None or request.options.get("problem") is not None:
+    if not _can_share(train) or request.data.text is not None or request.options.get("problem") is not None:
         raise ValueError(
             "compare(server_data=...): it needs examples that are the same for all seeds, and no graph, corpus or "
             "problem. Give a method its examples yourself, as in public=x."
@@ -47,6 +47,16 @@ def held_out(request: Request) -> tuple[Request, Tree]:
     rest, examples = request.memo.once(("server data", train, share), lambda: _split(train, share))
     source = request.data._replace(train=rest) if request.data.train is train else request.data
     return request._replace(options=request.options | {"train": rest}, data=source), examples
+
+
+def with_share(workload: Workload, share: float | None) -> Tree:
+    """The clients' examples that a workload would have with another `server_data`, or with none."""
+    whole = workload.clients.train if workload.at_server is None else workload.with_server_data
+    return _split(whole, share)[0] if share is not None and _can_share(whole) else whole
+
+
+def _can_share(train: Tree) -> bool:
+    return isinstance(train, Population) or (isinstance(train, Mapping) and "x" in train)
 
 
 def _split(train: Tree, share: float) -> tuple[Tree, Tree]:

@@ -175,6 +175,7 @@ class Workload:
       origin: says which model `start` returns, if that has been trained before.
       at_end: `(run, params) -> results or None`, which all processes of a run call after its last round.
       at_server: the examples that the option `server_data` has taken from the clients.
+      with_server_data: the training examples before that.
       sites: those of `experiment/_study` that hold its examples, if it has only placeholders.
     """
 
@@ -216,6 +217,7 @@ class Workload:
     at_end: Callable | None = None
     at_server: Tree = None
     sites: Any = None
+    with_server_data: Tree = None
 
     def functions(self) -> tuple[Any, ...]:
         """What its methods trace, and so need to trace only once."""

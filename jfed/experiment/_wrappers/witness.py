@@ -112,9 +112,11 @@ def _missed(options: Iterable[str]) -> str:
 def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
     """What must act on the method of a cell for its caption to be true."""
     declaration = _declaration.of(algorithm)
+    takes_cohort = "cohort" in cell.given and "cohort" in _by_name.takes(cell.sampler)
+    idle = ["cohort"] if takes_cohort and not (_reads(cell.sampler, "cohort") or _reads(cell.method, "cohort")) else []
     if not is_watched(cell):
         sends_nothing = not declaration.has_server and cell.declared.clients != "all"
-        idle = [name for name in ("uplink", "downlink", "aggregator") if sends_nothing and _has(cell, name)]
+        idle += ["downlink"] if sends_nothing and _has(cell, "downlink") else []
         return [Event("caveat", "", _missed([name])) for name in idle]
     training = _of_training(cell)
     parts = {"optimizer": [name for name in training if name not in _OF_STEPS]}
@@ -129,7 +131,8 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
         parts["clock"] = ["clock"]
     if _has(cell, "summed_as") and declaration.round_by == "jfed" and declaration.parts.summed_as is None:
         parts["summed_as"] = ["summed_as"]
-    return [Event("expected", part, _missed(options)) for part, options in parts.items() if options]
+    caveats = [Event("caveat", "", _missed([name])) for name in idle]
+    return caveats + [Event("expected", part, _missed(options)) for part, options in parts.items() if options]
 
 
 def of_metrics(metrics: Mapping[str, Any]) -> list[Event]:

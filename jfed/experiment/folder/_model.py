@@ -4,9 +4,8 @@ The program of a compiled round shows both. That of a round in Python does not, 
 name is not traced at all.
 """
 
-import re
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import Any
 
 import jax
 
@@ -19,11 +18,6 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _user_code
 from jfed.models.members import members_of
 from jfed.models.pytorch import origin_of
-
-if TYPE_CHECKING:
-    from jfed.experiment.folder._identity import Description
-
-_SHARED = ("work", "sampler", "evaluate", "partition", "augment", "uplink", "downlink", "aggregator", "attack")
 
 
 def is_users(cell: Cell) -> bool:
@@ -79,47 +73,3 @@ def source(cell: Cell) -> dict[str, Any]:
     reached = _user_code.reached([workload.model, workload.loss, *classes_in(modules)], with_lists=False).source
     entries = {name: x for name, x in reached.items() if name.startswith(_user_code.SOURCE_OF)}
     return entries | ({"the layers of the model": _described.checksum(settings_in(modules))} if modules else {})
-
-
-def outdated(stored: "Description", facts: Mapping[str, str], now: "Description", present: Mapping[str, str]) -> str:
-    """Says what an earlier call had otherwise, where the caption has the same words for both; else "".
-
-    Args:
-      stored: of a cell that the present call does not name.
-      facts: those of that cell.
-      now: of a cell of the present call, in the same setting.
-      present: the facts of that.
-
-    Returns:
-      A clause.
-    """
-    changed = [name for name in _SHARED if _is_edited(stored.config.get(name), now.config.get(name))]
-    has_other_data = stored.config.get("train", now.config.get("train")) != now.config.get("train")
-    if has_other_data and facts.get("data") == present.get("data"):
-        changed.insert(0, "training examples")
-    if facts.get("model") == present.get("model") and _has_other_model(stored, now):
-        changed.insert(0, "model or loss")
-    return f"an earlier call has trained it, before a change of the {' and the '.join(changed)}" * bool(changed)
-
-
-def _has_other_model(stored: "Description", now: "Description") -> bool:
-    """Programs can be compared only within one installation. A method may have a loss of its own."""
-    old, new = stored.fingerprint, now.fingerprint
-    if _described.described(stored.blueprint) != _described.described(now.blueprint):
-        return False
-    if any(_name_in(stored, name) != _name_in(now, name) for name in ("loss", "metrics")):
-        return False
-    if old.model and new.model and old.traced_with == new.traced_with and old.model != new.model:
-        return True
-    return any(new.model_source.get(name, x) != x for name, x in old.model_source.items())
-
-
-def _name_in(description: "Description", option: str) -> str:
-    """The name of a function in a config, without its checksum."""
-    return str(description.config.get(option)).partition(" ")[0]
-
-
-def _is_edited(was: Any, now: Any) -> bool:
-    """Whether two entries of configs are the same function of the user's, with another checksum."""
-    names = [re.fullmatch(r"(\w+) [0-9a-f]{8}", str(entry)) for entry in (was, now)]
-    return names[0] is not None and names[1] is not None and names[0][1] == names[1][1] and was != now

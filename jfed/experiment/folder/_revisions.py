@@ -163,6 +163,11 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     return numbers
 
 
+def has_seen_held_out(stored: dict[str, list[int]], cell: Cell) -> bool:
+    """Whether the stored runs of a cell precede revision 6, so that its functions got examples that they hold out."""
+    return cell.differs_by_run and 6 not in stored.get(_OF_ALL, ())
+
+
 def since(stored: dict[str, list[int]], current: dict[str, list[int]]) -> list[str]:
     """Says what has changed between two results of `of`."""
     return [

@@ -12,9 +12,11 @@ import numpy as np
 
 from jfed import _unread, messages, tree
 from jfed._storage import _files
+from jfed._training import _effects
 from jfed.core import Tree
 from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _described, kept
+from jfed.experiment._workloads import server_data
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.workload import Origin, Workload
@@ -23,7 +25,7 @@ from jfed.experiment.folder import _folder
 from jfed.experiment.plan import _weights
 from jfed.report._cells import seed_folder
 
-_DECIDE_TESTS = ("test", "partition", "num_clients")
+_DECIDE_TESTS = ("test", "partition", "num_clients", "server_data")
 
 
 def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> Workload:
@@ -121,7 +123,8 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
         return
     for seed in seeds:
         origin.params(seed)
-    if origin.config.get("train") != config.get("train"):
+    trained_on = server_data.with_share(cell.workload, origin.config.get("server_data"))
+    if origin.config.get("train") not in (config.get("train"), _described.described(trained_on)):
         return
     holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
     is_redrawn = origin.former_classes != (ON_FORMER_DRAW.get() is not None) and _may_draw_classes(cell)
@@ -134,6 +137,7 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
         )
     has_held_out = origin.config.get("validates") and not cell.tune and (origin.is_by_seed or list(seeds) == [0])
     if holds_out and not has_held_out:
+        _effects.caveat("its initial model has trained on its validation examples")
         messages.warn(
             messages.DoubtfulComparison,
             "compare(start_from): that model has trained on examples that these runs hold out for validation",
@@ -147,6 +151,7 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
     else:
         is_alike &= origin.is_by_seed or list(seeds) == [0]
     if not is_alike:
+        _effects.caveat("its initial model has trained on its test examples")
         messages.warn(
             messages.DoubtfulComparison,
             "compare(start_from): that model has trained on examples that these runs hold out for the test",

@@ -1,5 +1,7 @@
 """Warns of arguments by which a method gets examples on which it is tested or validated."""
 
+import functools
+
 from jfed import declare, messages
 from jfed._training import _effects
 from jfed.experiment import _by_name
@@ -14,6 +16,9 @@ def check(cell: Cell) -> None:
     derived = [value.function for value in cell.values.values() if isinstance(value, declare.Derived)]
     taken = taken.union(*map(_by_name.takes, derived)) - {"train"}
     arguments = {name: values[name] for name in sorted(taken & values.keys()) if seen.may_hold_inputs(values[name])}
+    for function in filter(lambda one: isinstance(one, functools.partial), cell.training_functions()):
+        bound = {f"number {place + 1}": x for place, x in enumerate(function.args)} | function.keywords
+        arguments |= {name: x for name, x in bound.items() if name not in taken and seen.may_hold_inputs(x)}
     runs = [seen.Run(), seen.Run(tunes=True)] if cell.tune else [seen.Run()]
     for run in runs if arguments else ():
         population, evaluated = run.examples(cell.clients)

@@ -4,7 +4,7 @@ import dataclasses
 import json
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from jfed import messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.experiment import _by_name, _released
-from jfed.experiment.folder import _caption, _changes, _folder, _model, _set_aside
+from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _set_aside
 from jfed.experiment.training._tasks import Call, Task
 from jfed.experiment.training._training import Goal
 from jfed.report import _caveats, _doubts
@@ -235,16 +235,26 @@ def _mark_outdated(whole: report.Run, call: Call) -> None:
 
     def marked(plan: Plan) -> Plan:
         rivals = [task for task in call.tasks.values() if task.cell.setting == plan.setting]
-        stored = _folder.read_cell(plan.folder) if rivals and key_of(plan) not in named else None
-        if stored is None:
+        stored = _folder.read_cell(plan.folder) if call.tasks and key_of(plan) not in named else None
+        common = {*call.shared, *_outdated.OF_MODEL, "train"} - (set() if rivals else _varied(plan, call))
+        if stored is None or not (rivals or common >= _outdated.OF_MODEL):
             return plan
-        text = min((_model.outdated(stored, plan.facts, task.description, task.facts) for task in rivals), key=len)
+        row, others = _outdated.Row(stored, plan.facts), rivals or call.tasks.values()
+        texts = [_outdated.changes(row, _outdated.Row(one.description, one.facts), one.cell, common) for one in others]
+        text = min(texts, key=len)
         facts = {name: x for name, x in plan.facts.items() if name != _caveats.OUTDATED}
         return plan._replace(facts=facts | ({_caveats.OUTDATED: text} if text else {}))
 
     plans = list(map(marked, index))
     if plans != index:
         _save_index(whole, plans, about)
+
+
+def _varied(plan: Plan, call: Call) -> Set[str]:
+    """The options that the setting of a stored cell, or one of the call, may have for itself."""
+    if plan.setting and "setting" not in plan.facts:  # its values are objects, which the folder does not name
+        return _outdated.COMPARED
+    return set(json.loads(plan.facts.get("setting", "{}"))).union(*call.settings.values())
 
 
 def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:

@@ -1,7 +1,7 @@
 """Checks the cells that a call of `compare` works on, before anything is written."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ from jfed._training import _effects
 from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _caption, _folder, _identity, _model, _user_code
+from jfed.experiment.folder import _caption, _folder, _identity, _model, _revisions, _user_code
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities, _start
 from jfed.experiment.training import _checks, _sharing
@@ -54,6 +54,7 @@ class Call(NamedTuple):
     settings: Mapping[str, Mapping[str, Any]] = {}  # the values of each, by label
     reuses: Sequence[Path] = ()  # the other comparisons whose equal runs it takes
     lists_only_own: bool = False  # whether the cells of other calls leave the index
+    shared: Set[str] = frozenset()  # the names of the values that all methods of a setting get
 
 
 def tasks(
@@ -144,7 +145,10 @@ def _task(
             spread = _sizes.of_run(cell.clients.of_seed(0)[0]) if _machine.on_accelerator() else None
             with _sizes.using(spread), _effects.heard_by(events.append):
                 traced = _checks.traced(cell, goal.metric, goal.last)
-        _start.check(cell, config, seeds)
+        with _effects.heard_by(events.append):
+            _start.check(cell, config, seeds)
+            if stored is not None and _revisions.has_seen_held_out(stored.fingerprint.revisions, cell):
+                _effects.caveat("an earlier version has given it examples on which it is tested or validated")
     cell = dataclasses.replace(cell, voided=traced.voided) if traced.voided else cell
     now = Description(
         config=config,
