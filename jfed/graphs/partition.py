@@ -52,6 +52,9 @@ def cut(graph: Graph, owner: Any) -> Cut:
 def metis(key: jax.Array, graph: Graph, *, num_clients: int) -> np.ndarray:
     """Cuts a graph into nearly equal parts with few edges between them; Karypis and Kumar 1998, by `pymetis`.
 
+    This is the k-way method, as in FED-PUB. OpenFGL takes recursive bisection for up to eight clients, whose parts are
+    more equal in size.
+
     Args:
       key: seeds METIS.
       graph: one graph.

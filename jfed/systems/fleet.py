@@ -95,6 +95,9 @@ def devices(
 def phones(key: jax.Array, num_clients: int, *, work: float = 1.0) -> Fleet:
     """Draws phones on WiFi, whose fastest tenth is 8 times as fast as the slowest, and whose links differ 18-fold.
 
+    From round to round, the rates of every phone vary by a lognormal factor of the same spread. FLASH draws them from
+    a truncated normal distribution, whose spread differs between phones.
+
     Args:
       key: a random key; a phone's speed and bandwidth depend only on it and on the phone's id.
       num_clients: the number of phones, N.

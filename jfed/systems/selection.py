@@ -136,7 +136,8 @@ def tifl(
 
     Tiers are equal parts of all clients that were offered so far. Every few rounds, unless the last tier's loss has
     fallen, the probability of each tier becomes proportional to the rank of its loss. Credits no longer count once no
-    tier with available clients has any left.
+    tier with available clients has any left. FLGo's version changes the probabilities also if that loss has fallen,
+    ranks only the tiers that have credits left, and draws the clients of a tier with replacement.
 
     The paper compares the accuracy on held-out examples, for which `losses` may be
     `lambda params, cohort, key: -run.evaluate_clients(metrics, params, held_out)["accuracy"][cohort.ids]`.
@@ -254,6 +255,11 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
 
     The paper takes the root mean square of the examples' losses, and adapts `speed` while it trains; here the loss is
     the mean, and `speed` is fixed.
+
+    The authors' code spreads its choice over more clients. It divides utilities by the largest utility before clipping,
+    counts the size of an unexplored client as its utility there, and cuts off at a share of the (k + 1)-th highest, by
+    default 70 %. It draws uniformly in the first round, and in place of unexplored clients that are missing. It rounds
+    the number of explored clients down, and does not interpolate quantiles.
 
     Args:
       count: the number of clients to select, k; sample a few times as many.

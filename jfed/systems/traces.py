@@ -2,7 +2,8 @@
 
 The files do not come with jfed. FLASH has `state_traces.json` (Yang et al. 2021, arXiv:2006.06983), FedScale
 `client_behave_trace` and `client_device_capacity` (Lai et al. 2022, arXiv:2105.11367). The latter two are pickles,
-which can run code; here they are read by an unpickler that makes numbers, lists and dicts only.
+which can run code; here they are read by an unpickler that makes numbers, lists and dicts only. A trace is cut to
+whole days before it is repeated, so that midnight stays midnight; FLASH and FedScale repeat it at its end.
 
 Notation: K phones in a trace, S half-hours.
 """
@@ -68,6 +69,8 @@ def read_fedscale(path: str | os.PathLike) -> np.ndarray:
 
 def read_fedscale_devices(path: str | os.PathLike, **others: "Unpack[DeviceOptions]") -> Fleet:
     """Reads `client_device_capacity`: the speed and rate of each phone.
+
+    A kilobit has 1000 bits here, and 1024 in FedScale, whose transfers are therefore 2.3 % shorter.
 
     Further numbers of `devices`, such as `watts=4.5`, may follow. Errors are those of `read_fedscale`.
     """

@@ -33,11 +33,11 @@ def own_classes(shots):
     return draw
 
 
-def louvain(**options):
+def cut(function):
     def draw(seed):
         edges = inputs.communities(seed)
         graph = graphs.from_arrays(np.ones((400, 1), np.float32), inputs.labels(400), edges)
-        return summaries.of_cut(graphs.louvain(jax.random.key(seed), graph, num_clients=5, **options), edges)
+        return summaries.of_cut(function(jax.random.key(seed), graph, num_clients=5), edges)
 
     return draw
 

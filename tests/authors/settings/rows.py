@@ -9,8 +9,8 @@ import jax
 import numpy as np
 
 from authors.checks import Source
-from authors.settings import draws, inputs
-from jfed import availability, data, sampling
+from authors.settings import devices, draws, inputs
+from jfed import availability, data, graphs, sampling
 from jfed.data import augment, changes, partition, shift
 
 NIID_BENCH = Source("Xtra-Computing/NIID-Bench", "61b901a", True)
@@ -30,6 +30,13 @@ IFCA = Source("jichan3751/ifca", "61e44b8", True)
 DOMAINBED = Source("facebookresearch/DomainBed", "b93c22a", True)
 BUCKETING = Source("epfml/byzantine-robust-noniid-optimizer", "0e27349", True)
 FLSIM = Source("facebookresearch/FLSim", "7311f2d", True)
+FEDPUB = Source("JinheonBaek/FED-PUB", "302980d", True)
+CREFF = Source("shangxinyi/CReFF-FL", "fbec98f", True)
+POWER_OF_CHOICE = Source("peng-ju/Power-of-Choice", "8c857a2", True)  # its copy of the paper's supplement
+OORT = Source("SymbioticLab/Oort", "05a3aa1", True)
+FEDSCALE = Source("SymbioticLab/FedScale", "7ec441c", True)
+FLASH = Source("PKU-Chengxu/FLASH", "55cbede", True)
+SELECEVAL = Source("jsincn/SelecEval", "a606770", False)
 FLGO = Source("WwZzz/easyFL", "ea07f1d", False)
 FEDAVG = Source("AshwinRJ/Federated-Learning-PyTorch", "26eaec4", False)
 FLOWER = Source("flwr-datasets", "0.6.1", False)
@@ -132,13 +139,25 @@ PARTITIONS = [
     _partition(
         partition.quantity_lognormal, FEDDYN, "sigma 0.3", 20000, 20, by_number=True, sigma=0.3, wrong={"sigma": 0.35}
     ),
+    _partition(
+        partition.quantity_power_law,
+        FEDPROX,
+        "exponent 1",
+        20000,
+        30,
+        by_number=True,
+        exponent=1.0,
+        differs="from a lognormal distribution instead",
+    ),
     _partition(data.ways_and_shots, FEDPROTO, "", 24000, 20, wrong={"max_ways": 4}),
     Random("data.of_own_classes", FEDPROTO, "40 shots", draws.own_classes(40), draws.own_classes(44)),
+    Random("graphs.metis", FEDPUB, "5 clients", draws.cut(graphs.metis), draws.cut(graphs.louvain)),
+    Random("graphs.metis", OPENFGL, "5 clients", draws.cut(graphs.metis), differs="recursive bisection"),
     Random(
         "graphs.louvain",
         OPENFGL,
         "5 clients",
-        draws.louvain(),
+        draws.cut(graphs.louvain),
         differs="the client with the fewest nodes",
         only=("size, least", "size, most"),
     ),
@@ -192,6 +211,40 @@ PARTICIPATION = [
     ),
 ]
 
+SYSTEMS = [
+    Random(
+        "systems.power_of_choice",
+        POWER_OF_CHOICE,
+        "10 of 30 candidates",
+        devices.power_of_choice(30),
+        devices.power_of_choice(27),
+    ),
+    Random("systems.tifl", FLGO, "rising losses", devices.tifl(trend=1.01), devices.tifl(trend=1.01, every=20)),
+    Random(
+        "systems.tifl",
+        FLGO,
+        "credits, equal probabilities",
+        devices.tifl(credits=[24, 18, 12, 6, 3], every=60),
+        devices.tifl(credits=[24, 18, 12, 6, 6], every=60),
+    ),
+    Random("systems.tifl", FLGO, "falling losses", devices.tifl(trend=0.99), differs="also if that loss has fallen"),
+    Random(
+        "systems.tifl",
+        FLGO,
+        "credits, rising losses",
+        devices.tifl(trend=1.01, credits=[2, 60, 2, 60, 60]),
+        differs="ranks only the tiers that have credits left",
+    ),
+    Random("systems.oort", OORT, "10 of 100, without the differences below", devices.oort(), devices.oort(speed=0.35)),
+    Random("systems.oort", OORT, "10 of 100", devices.oort(), differs="by the largest utility before clipping"),
+    Random(
+        "systems.inviting", FEDSCALE, "4 of 10, of which 7 are available", devices.inviting(), devices.inviting(apart=2)
+    ),
+    Random(
+        "systems.phones", FLASH, "rates from round to round", devices.rates(), differs="a truncated normal distribution"
+    ),
+]
+
 AUGMENTATIONS = [
     _augmentation(augment.crop_flip, TORCHVISION, inputs.ramps(), [4], augment.crop_flip(3)),
     _augmentation(augment.resized_crop, TORCHVISION, inputs.ramps(), [0.7], differs="to whole pixels"),
@@ -226,7 +279,7 @@ NOISE = [
     ),
 ]
 
-RANDOM = [*PARTITIONS, *PARTICIPATION, *AUGMENTATIONS, *NOISE]
+RANDOM = [*PARTITIONS, *PARTICIPATION, *SYSTEMS, *AUGMENTATIONS, *NOISE]
 
 
 def _changed(factory, image):
@@ -241,6 +294,11 @@ def _quarter_turns(clients):
 def _flipped(classes):
     clients = data.by_owner({"y": np.arange(10)}, np.zeros(10, int))
     return shift.flip_labels(clients, [0], num_classes=round(classes)).examples["y"]
+
+
+def _long_tail(factor):
+    kept = changes.apply(jax.random.key(0), changes.long_tail(factor, num_classes=10), {"y": inputs.labels(50000)})
+    return np.bincount(kept["y"])
 
 
 def _blurred_inside(sigma):
@@ -261,4 +319,9 @@ FIXED = [
     Fixed("data.changes.rotate", DOMAINBED, "30, of bytes", _changed(changes.rotate, inputs.digit()), 30, tolerance=1),
     Fixed("data.shift.rotate", IFCA, "4 groups", _quarter_turns, 4),
     Fixed("data.shift.flip_labels", BUCKETING, "10 classes", _flipped, 10),
+    Fixed("data.changes.long_tail", CREFF, "0.01", _long_tail, 0.01),
+    Fixed("systems.fedcs", SELECEVAL, "200 fleets of 100", devices.fedcs, 60.0),
+    Fixed("systems.traces.read_flash", FLASH, "8 made-up phones", devices.flash_trace, 1.0),
+    Fixed("systems.traces.read_fedscale", FEDSCALE, "8 made-up phones", devices.fedscale_trace, 1.0),
+    Fixed("systems.traces.read_fedscale_devices", FEDSCALE, "8 made-up phones", devices.fedscale_seconds, 20),
 ]

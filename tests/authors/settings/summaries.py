@@ -54,6 +54,35 @@ def of_cohorts(ids):
     }
 
 
+def of_selections(chosen, clients):
+    """`chosen` is [rounds, N] bool, among `inputs.clients`."""
+    chosen = np.asarray(chosen, bool)
+    features = {"size": clients.size, "seconds": clients.seconds, "loss": clients.losses[0]}
+    thirds = dict(zip(("early", "middle", "late"), np.split(chosen, 3), strict=True))
+    return {
+        **{
+            f"{name}, {when}": np.average(values, weights=part.sum(0))
+            for name, values in features.items()
+            for when, part in thirds.items()
+        },
+        **{f"different clients, {when}": part.any(0).sum() for when, part in thirds.items()},
+        **{
+            f"draws of fifth {i} by speed": chosen[:, ids].sum()
+            for i, ids in enumerate(np.split(np.argsort(clients.seconds), 5))
+        },
+        "seconds of the slowest": (chosen * clients.seconds).max(1).mean(),
+        "clients of a round": chosen.sum(1).mean(),
+        "clients of the round before": (chosen[1:] & chosen[:-1]).sum(1).mean(),
+        "most rounds of a client": chosen.sum(0).max(),
+    }
+
+
+def of_rates(seconds):
+    """`seconds` are those that phones take to receive the same bytes, [rounds, N]."""
+    rates = 1 / np.asarray(seconds, float)
+    return _spread("deviation over mean", rates.std(0) / rates.mean(0))
+
+
 def of_work(epochs):
     """`epochs` are those that each client of a cohort completes, [rounds, C]; 0 for one that is dropped."""
     return _spread("epochs of a client", np.mean(epochs, 0)) | {
