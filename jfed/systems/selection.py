@@ -259,7 +259,7 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
     The authors' code spreads its choice over more clients. It divides utilities by the largest utility before clipping,
     counts the size of an unexplored client as its utility there, and cuts off at a share of the (k + 1)-th highest, by
     default 70 %. It draws uniformly in the first round, and in place of unexplored clients that are missing. It rounds
-    the number of explored clients down, and does not interpolate quantiles.
+    the number of unexplored clients up, and does not interpolate quantiles.
 
     Args:
       count: the number of clients to select, k; sample a few times as many.

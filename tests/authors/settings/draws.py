@@ -76,6 +76,17 @@ def label_noise(change):
     return lambda seed: summaries.of_labels(clean, data.changes.apply(jax.random.key(seed), change, {"y": clean})["y"])
 
 
+def gradient_noise(rule):
+    (clean, y), noisy = inputs.gradients(), jax.jit(rule)
+    return lambda seed: summaries.of_gradients(noisy(clean, y, np.ones(len(y), bool), jax.random.key(seed)), clean, y)
+
+
+def integers(draw):
+    """`draw` is `(key, shape) -> integers`."""
+    drawn = jax.jit(lambda key: draw(key, (200,)))
+    return lambda seed: summaries.of_integers(drawn(jax.random.key(seed)))
+
+
 def synthetic(function, *arguments, **options):
     def draw(seed):
         parts = function(jax.random.key(seed), *arguments, num_clients=5, **options)

@@ -39,6 +39,14 @@ def communities(seed):
     return np.argwhere(np.triu(is_linked, 1))
 
 
+def gradients():
+    """Gradients [200, 8] and their labels; those of the rarer class 1 have another mean and a larger spread."""
+    y = (np.arange(200) % 4 == 0).astype(np.int32)
+    drawn = np.random.RandomState(0).standard_normal((200, 8))
+    scale = 1e-3  # the bisection in Marvell's code does not end for large gradients
+    return (scale * np.where(y[:, None], 1 + drawn, 0.5 * drawn)).astype(np.float32), y
+
+
 class Clients(NamedTuple):
     """The clients that selections choose from, [N] each."""
 

@@ -10,8 +10,9 @@ import numpy as np
 
 from authors.checks import Source
 from authors.settings import devices, draws, inputs
-from jfed import availability, data, graphs, sampling
+from jfed import availability, data, graphs, sampling, vertical
 from jfed.data import augment, changes, partition, shift
+from jfed.privacy import discrete
 
 NIID_BENCH = Source("Xtra-Computing/NIID-Bench", "61b901a", True)
 PFLLIB = Source("TsingZ0/PFLlib", "d832e76", True)
@@ -36,6 +37,8 @@ POWER_OF_CHOICE = Source("peng-ju/Power-of-Choice", "8c857a2", True)  # its copy
 OORT = Source("SymbioticLab/Oort", "05a3aa1", True)
 FEDSCALE = Source("SymbioticLab/FedScale", "7ec441c", True)
 FLASH = Source("PKU-Chengxu/FLASH", "55cbede", True)
+MARVELL = Source("OscarcarLi/label-protection", "9f371c5", True)
+DISCRETE_GAUSSIAN = Source("IBM/discrete-gaussian-differential-privacy", "cb190d2", True)
 SELECEVAL = Source("jsincn/SelecEval", "a606770", False)
 FLGO = Source("WwZzz/easyFL", "ea07f1d", False)
 FEDAVG = Source("AshwinRJ/Federated-Learning-PyTorch", "26eaec4", False)
@@ -109,6 +112,13 @@ def _capped(source, clients, alpha, min_size=10):
 def _augmentation(factory, source, image, arguments, wrong=None, differs=""):
     draw, nearby = (x and draws.augmentation(x, image) for x in (factory(*arguments), wrong))
     return Random(f"data.augment.{factory.__name__}", source, ", ".join(map(str, arguments)), draw, nearby, differs)
+
+
+def _defence(factory, arguments, wrong):
+    draw, nearby = draws.gradient_noise(factory(*arguments)), draws.gradient_noise(wrong)
+    return Random(
+        f"vertical.{factory.__name__}", MARVELL, ", ".join(["200 gradients", *map(str, arguments)]), draw, nearby
+    )
 
 
 def _sampler(factory, source, wrong):
@@ -276,6 +286,17 @@ NOISE = [
         "0.5",
         draws.label_noise(changes.noisy_labels(0.5, num_classes=10)),
         draws.label_noise(changes.noisy_labels(0.5, num_classes=10, kind="symmetric")),
+    ),
+    _defence(vertical.marvell, [0.25], vertical.marvell(0.28)),
+    _defence(vertical.marvell, [4.0], vertical.marvell(4.4)),
+    _defence(vertical.isotropic, [2.0], vertical.isotropic(2.1)),
+    _defence(vertical.max_norm, [], vertical.isotropic(1.0)),
+    Random(
+        "privacy.discrete.draw",
+        DISCRETE_GAUSSIAN,
+        "sigma 0.5",
+        draws.integers(functools.partial(discrete.draw, sigma=0.5)),
+        draws.integers(lambda key, shape: (0.5 * jax.random.normal(key, shape)).round()),
     ),
 ]
 

@@ -101,6 +101,23 @@ def of_noise(noise):
     return _spread("deviation", np.std(noise, 1)) | {"mean": np.mean(noise)}
 
 
+def of_gradients(noisy, clean, y):
+    """The power of the noise in gradients [B, H] by class: in all, and in two directions."""
+    noise = (np.asarray(noisy, float) - clean) / clean.std()
+    apart = clean[y == 1].mean(0) - clean[y == 0].mean(0)
+    powers = {
+        "in all": np.sum(noise**2, 1),
+        "between the classes": (noise @ apart) ** 2 / np.sum(apart**2),
+        "along the gradient": np.sum(noise * clean, 1) ** 2 / np.sum(clean**2, 1),
+    }
+    return {f"power {name}, class {c}": power[y == c].mean() for name, power in powers.items() for c in (0, 1)}
+
+
+def of_integers(values):
+    values = np.asarray(values)
+    return {f"draws of {x}": np.sum(values == x) for x in range(-2, 3)} | {"variance": values.var()}
+
+
 def of_labels(clean, noisy):
     """Both are [E], of ten classes."""
     steps = np.bincount((noisy - clean) % 10, minlength=10)
