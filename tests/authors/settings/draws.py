@@ -33,11 +33,11 @@ def own_classes(shots):
     return draw
 
 
-def louvain(**options):
+def cut(function):
     def draw(seed):
         edges = inputs.communities(seed)
         graph = graphs.from_arrays(np.ones((400, 1), np.float32), inputs.labels(400), edges)
-        return summaries.of_cut(graphs.louvain(jax.random.key(seed), graph, num_clients=5, **options), edges)
+        return summaries.of_cut(function(jax.random.key(seed), graph, num_clients=5), edges)
 
     return draw
 
@@ -74,6 +74,17 @@ def feature_noise(noisy):
 def label_noise(change):
     clean = inputs.labels(500)
     return lambda seed: summaries.of_labels(clean, data.changes.apply(jax.random.key(seed), change, {"y": clean})["y"])
+
+
+def gradient_noise(rule):
+    (clean, y), noisy = inputs.gradients(), jax.jit(rule)
+    return lambda seed: summaries.of_gradients(noisy(clean, y, np.ones(len(y), bool), jax.random.key(seed)), clean, y)
+
+
+def integers(draw):
+    """`draw` is `(key, shape) -> integers`."""
+    drawn = jax.jit(lambda key: draw(key, (200,)))
+    return lambda seed: summaries.of_integers(drawn(jax.random.key(seed)))
 
 
 def synthetic(function, *arguments, **options):

@@ -54,6 +54,35 @@ def of_cohorts(ids):
     }
 
 
+def of_selections(chosen, clients):
+    """`chosen` is [rounds, N] bool, among `inputs.clients`."""
+    chosen = np.asarray(chosen, bool)
+    features = {"size": clients.size, "seconds": clients.seconds, "loss": clients.losses[0]}
+    thirds = dict(zip(("early", "middle", "late"), np.split(chosen, 3), strict=True))
+    return {
+        **{
+            f"{name}, {when}": np.average(values, weights=part.sum(0))
+            for name, values in features.items()
+            for when, part in thirds.items()
+        },
+        **{f"different clients, {when}": part.any(0).sum() for when, part in thirds.items()},
+        **{
+            f"draws of fifth {i} by speed": chosen[:, ids].sum()
+            for i, ids in enumerate(np.split(np.argsort(clients.seconds), 5))
+        },
+        "seconds of the slowest": (chosen * clients.seconds).max(1).mean(),
+        "clients of a round": chosen.sum(1).mean(),
+        "clients of the round before": (chosen[1:] & chosen[:-1]).sum(1).mean(),
+        "most rounds of a client": chosen.sum(0).max(),
+    }
+
+
+def of_rates(seconds):
+    """`seconds` are those that phones take to receive the same bytes, [rounds, N]."""
+    rates = 1 / np.asarray(seconds, float)
+    return _spread("deviation over mean", rates.std(0) / rates.mean(0))
+
+
 def of_work(epochs):
     """`epochs` are those that each client of a cohort completes, [rounds, C]; 0 for one that is dropped."""
     return _spread("epochs of a client", np.mean(epochs, 0)) | {
@@ -70,6 +99,23 @@ def of_numbers(values):
 def of_noise(noise):
     """`noise` is what was added to the inputs of each client, [N, E]."""
     return _spread("deviation", np.std(noise, 1)) | {"mean": np.mean(noise)}
+
+
+def of_gradients(noisy, clean, y):
+    """The power of the noise in gradients [B, H] by class: in all, and in two directions."""
+    noise = (np.asarray(noisy, float) - clean) / clean.std()
+    apart = clean[y == 1].mean(0) - clean[y == 0].mean(0)
+    powers = {
+        "in all": np.sum(noise**2, 1),
+        "between the classes": (noise @ apart) ** 2 / np.sum(apart**2),
+        "along the gradient": np.sum(noise * clean, 1) ** 2 / np.sum(clean**2, 1),
+    }
+    return {f"power {name}, class {c}": power[y == c].mean() for name, power in powers.items() for c in (0, 1)}
+
+
+def of_integers(values):
+    values = np.asarray(values)
+    return {f"draws of {x}": np.sum(values == x) for x in range(-2, 3)} | {"variance": values.var()}
 
 
 def of_labels(clean, noisy):
