@@ -206,6 +206,7 @@ class Briefly:
         """Lets the error go on from the caller's line."""
         if isinstance(error, RefusedCode) and not os.environ.get("JFED_TRACEBACK"):
             error.__traceback__, error.__cause__ = None, None
+            vars(error).pop("__notes__", None)  # JAX's, about the frames that it has removed
 
 
 def takes(function: Callable[..., Any], name: str) -> bool:

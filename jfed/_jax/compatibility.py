@@ -7,6 +7,7 @@ import contextlib
 import copyreg
 import dataclasses
 import functools
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -362,6 +363,17 @@ def unpickle_one_layout() -> None:
 
 def _usual_layout() -> Any:
     return getattr(jax.core.ShapedArray((), jnp.dtype("float32")), "layout", None)
+
+
+_TRACED_SIZE = re.compile(
+    r"(Shapes must be 1D sequences of concrete|Array slice indices must have static|must have __hash__ and __eq__"
+    r"|expected a sequence of integers|unhashable type).*Trace[rd]"
+)
+
+
+def is_about_traced_size(error: BaseException) -> bool:
+    """Whether an error is that of a traced shape, slice or key. Only its text shows that, in all versions."""
+    return type(error) in (TypeError, IndexError) and _TRACED_SIZE.search(str(error)) is not None
 
 
 def offer_enable_x64() -> None:

@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import _validate
+
 
 def own() -> contextlib.AbstractContextManager:
     """Within this block, values may pass from the host to a device."""
@@ -21,17 +23,21 @@ def counter(t: int | jax.Array) -> int | jax.Array:
 
 
 def only_of_arguments(function: Callable) -> Callable:
-    """The same function, for one that makes constants outside a program. Arrays of numpy that it gets are reported."""
+    """The same function, for one that makes constants outside a program. Arrays of numpy that it gets are reported.
+
+    Each round of jfed's that is not compiled is entered here, so a refusal loses its frames as in a compiled one.
+    """
 
     @functools.wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
-        if not _is_guarded():
-            return function(*args, **kwargs)
-        for x in jax.tree.leaves((args, kwargs)):
-            if isinstance(x, np.ndarray):
-                jnp.asarray(x)
-        with own():
-            return function(*args, **kwargs)
+        with _validate.Briefly():
+            if not _is_guarded():
+                return function(*args, **kwargs)
+            for x in jax.tree.leaves((args, kwargs)):
+                if isinstance(x, np.ndarray):
+                    jnp.asarray(x)
+            with own():
+                return function(*args, **kwargs)
 
     is_wrapped = getattr(function, "__code__", None) is guarded.__code__  # type: ignore[attr-defined]
     return function if is_wrapped else guarded

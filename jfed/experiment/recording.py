@@ -260,6 +260,7 @@ def record(
     if nodes.has_nodes:
         save_every, saving["after_saving"] = save_every or 1, nodes.is_saved
     with (
+        _validate.Briefly(),
         contextlib.closing(moments) if isinstance(moments, Ahead) else contextlib.nullcontext(),
         doubts as paused,
         _named_lost_process(run),

@@ -265,9 +265,10 @@ def step(algorithm: Algorithm, state: Tree, cohort: Cohort, key: jax.Array) -> t
     Returns:
       The next state, and the metrics of the round.
     """
-    if _offload.holds(state):
-        return _offload.call(algorithm.round, (), state, cohort, key)
-    return algorithm.round(state, cohort, key)
+    with _validate.Briefly():
+        if _offload.holds(state):
+            return _offload.call(algorithm.round, (), state, cohort, key)
+        return algorithm.round(state, cohort, key)
 
 
 def check_key(where: str, key: jax.Array) -> None:
@@ -335,7 +336,7 @@ def iterate(
             stretch = min(every - done % every, rounds - done)
             before = _validate.EXAMPLES.set(getattr(population, "examples", None))
             try:
-                with _sizes.using(spread):
+                with _validate.Briefly(), _sizes.using(spread):
                     now, metrics, _, end = program(
                         algorithm,
                         sampler,

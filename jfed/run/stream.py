@@ -303,7 +303,8 @@ def _moments(
         while (cohort := ahead.result()) is not None:
             # Two cohorts are in memory now; a third is not started before the round of the first has finished.
             jax.block_until_ready(metrics)
-            state, metrics = one_round(state, cohort, key, np.int32(done))
+            with _validate.Briefly():
+                state, metrics = one_round(state, cohort, key, np.int32(done))
             del cohort
             done += 1
             ahead = thread.submit(made, done)

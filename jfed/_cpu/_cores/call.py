@@ -122,6 +122,10 @@ class Jitted:
         self._jitted.clear_cache()  # type: ignore[attr-defined]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        with _validate.Briefly():
+            return self._called(args, kwargs)
+
+    def _called(self, args: tuple, kwargs: dict[str, Any]) -> Any:
         if kwargs:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
         leaves = jax.tree.leaves(args)

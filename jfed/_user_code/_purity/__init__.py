@@ -23,11 +23,13 @@ import jax
 import numpy as np
 
 from jfed import _marks, _validate, messages
+from jfed._jax import compatibility
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot
 from jfed._user_code._purity._snapshot import Snapshot
 
-_NEEDS_VALUE = (
+_NEEDS_VALUE = (  # each before its bases
+    jax.errors.TracerBoolConversionError,
     jax.errors.ConcretizationTypeError,
     jax.errors.TracerArrayConversionError,
     jax.errors.TracerIntegerConversionError,
@@ -42,7 +44,7 @@ _unseeded: contextvars.ContextVar[Calls] = contextvars.ContextVar("unseeded")
 _entropy: Any = getattr(np.random.bit_generator, "randbits", None)
 
 
-class Impure(messages.ResultInDoubt):
+class Impure(messages.ResultInDoubt, _validate.RefusedCode):
     """A function is not pure. Like a doubt it may be raised only once, since JAX keeps the traces within it."""
 
 
@@ -51,6 +53,15 @@ class NeedsValue(jax.errors.JAXTypeError, _validate.RefusedCode):
 
     def __init__(self, message: str):
         TypeError.__init__(self, message)  # JAX's own would add a line with a link
+
+    def __reduce__(self) -> tuple:
+        return NeedsValue, self.args  # a class of `_needs_value_as` has no name to be found by
+
+
+@functools.cache
+def _needs_value_as(kind: type[Exception]) -> type[NeedsValue]:
+    """The refusal that replaces an error of this class, and is still caught as one."""
+    return NeedsValue if issubclass(NeedsValue, kind) else type("NeedsValue", (NeedsValue, kind), {})
 
 
 def checked(function: Callable) -> Callable:
@@ -71,7 +82,7 @@ def tracing(*parts: Any) -> Iterator[None]:
 
     Raises:
       Impure: if the result of one depends on a draw of the host, or on a variable that it changes.
-      NeedsValue: in place of JAX's error, if one gives a traced array to numpy, `float` or `if`.
+      NeedsValue: in place of JAX's error, if one gives a traced array to numpy, `float` or `if`, or as a shape.
     """
     entries = [] if jax.config.jax_disable_jit else _snapshot.entries(parts)
     if not entries:
@@ -145,7 +156,8 @@ def _refuse_impure(entries: list[tuple[Any, str]], before: Snapshot, unseeded: C
 
 def _explained(error: Exception, entries: list[tuple[Any, str]]) -> NeedsValue | None:
     """The refusal for an error of JAX in a user's line, also if a library has made an error of its own of that."""
-    if isinstance(error, NeedsValue) or not any(isinstance(x, _NEEDS_VALUE) for x in (error, error.__cause__)):
+    has_class = any(isinstance(x, _NEEDS_VALUE) for x in (error, error.__cause__))
+    if isinstance(error, NeedsValue) or not (has_class or compatibility.is_about_traced_size(error)):
         return None
     frames = list(traceback.walk_tb(error.__traceback__))
     own = [i for i, (frame, _) in enumerate(frames) if _variables.is_users_file(frame.f_code.co_filename)]
@@ -153,10 +165,11 @@ def _explained(error: Exception, entries: list[tuple[Any, str]]) -> NeedsValue |
         return None
     lines = [(frames[i][0].f_code.co_filename, frames[i][1]) for i in reversed(own)]
     argument = next(filter(None, (_argument_at(entries, *line) for line in lines)), "")
-    return NeedsValue(
+    kind = next(kind for kind in (*_NEEDS_VALUE, IndexError, RuntimeError, Exception) if isinstance(error, kind))
+    return _needs_value_as(kind)(
         f"{_named(frames[own[-1]][0].f_code.co_name, argument)} at {Path(lines[0][0]).name}:{lines[0][1]} needs the "
-        "value of a traced array, as numpy, scikit-learn, float(), .item(), `if` and a boolean mask do. Use jax.numpy "
-        f"and jnp.where, and --debug or run.debug to look at values; {_IN_PYTHON}."
+        "value of a traced array, as numpy, scikit-learn, float(), .item(), `if`, a shape and a boolean mask do. Use "
+        f"jax.numpy and jnp.where, and --debug or run.debug to look at values; {_IN_PYTHON}."
     )
 
 
