@@ -219,6 +219,7 @@ class _OnHost:
 
     Attributes:
       needs: what else it would have to see; "" for nothing.
+      changes_update: whether it changes the weights that a client has returned.
     """
 
     def __init__(self, role: Callable[..., "_Role"], attack: Attack, inner: "_OnHost | None"):
@@ -226,6 +227,7 @@ class _OnHost:
         self._role, self._attack, self._inner = role, attack, inner
         changed = [name for name, x in {"gradients": attack.gradient, "steps": attack.steps}.items() if x is not None]
         self.needs: str = f"the {changed[0]} of local training" if changed else getattr(inner, "needs", "")
+        self.changes_update: bool = attack.update is not None or getattr(inner, "changes_update", False)
         self.is_malicious, self.examples = jax.jit(self._is_malicious), jax.jit(self._examples)
         self.weights = jax.jit(self._weights)
 

@@ -69,7 +69,7 @@ def with_control(weights, dataset, steps, context, state):
 
 def scaffold(work, num_clients, **options):
     def round(params, c, server):
-        replies = server.train_clients(params, c)
+        replies = server.train_clients(params, c, compressed=("weights", "control"))  # each with draws of its own
         mean = server.mean(replies, [1] * len(replies))
         return mean["weights"], optax.tree.add_scale(c, len(replies) / num_clients, mean["control"])
 
@@ -99,6 +99,13 @@ OPTIONS = {
         poisoning.malicious(WORK, BAD, FLIPPED),
         {"uplink": compress.top_k(0.5), "aggregator": aggregate.median()},
     ),
+    "all three, on data and messages": (
+        poisoning.malicious(WORK, BAD, FLIPPED._replace(update=None)),
+        {
+            "uplink": compress.error_feedback(compress.top_k(0.5)),
+            "aggregator": aggregate.attacked(aggregate.median(), aggregate.ipm(2.0), poisoning.attackers(4)),
+        },
+    ),
     "a secure sum": (WORK, {"summed_as": privacy.fixed_point()}),
     "central DP": (WORK, {"summed_as": privacy.gaussian(clip=0.5, noise=0.1, clients=4)}),
     "local DP": (WORK, {"uplink": privacy.local_gaussian(clip=0.5, noise=0.1)}),
@@ -122,10 +129,12 @@ def assert_equal_methods(own, built_in, **options):
 
 
 FURTHER = [("fedavg", name) for name in OPTIONS if name not in ("all three", "central DP")]
-FURTHER += [("fedprox", "all three"), ("scaffold", "nothing"), ("scaffold", "an uplink")]
+FURTHER += [("fedprox", "all three"), ("fedprox", "all three, on data and messages")]
+FURTHER += [("scaffold", name) for name in ("nothing", "an uplink", "a random uplink")]
+FURTHER += [("scaffold", "all three, on data and messages")]
 
 
-@pytest.mark.filterwarnings("ignore::jfed.messages.NoPrivacyGuarantee")
+@pytest.mark.filterwarnings("ignore::jfed.messages.NoPrivacyGuarantee", "ignore:scaffold.*drift apart")
 @pytest.mark.parametrize(
     ("method", "beside"), cases(("fedavg", "all three"), ("fedavg", "central DP"), further=FURTHER)
 )

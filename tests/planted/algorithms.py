@@ -956,6 +956,20 @@ FAULTS = [
         "tests/algorithms/test_eager.py -k resumed",
     ),
     Fault(
+        "eager: an attribute loses its changes in silence",
+        "jfed/algorithms/_python/_eager/client.py",
+        "if checksum != checksums[path] and",
+        "if False and",
+        "tests/algorithms/test_eager_omissions.py -k made_anew",
+    ),
+    Fault(
+        "eager: a row that tests itself lacks a metric in silence",
+        "jfed/experiment/training/_checks.py",
+        "_effects.report(witness.of_own_tests(one, parts.algorithm, means))",
+        "pass",
+        "tests/algorithms/test_eager_omissions.py -k named",
+    ),
+    Fault(
         "eager: a generator starts anew",
         "jfed/algorithms/_python/_eager/state.py",
         "        bits.state = state\n",

@@ -6,7 +6,7 @@ Python shows it while it trains. A number or a text that the method names counts
 
 import dis
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -18,6 +18,7 @@ from jfed._training import _declaration, _effects
 from jfed._training._effects import Event
 from jfed.core import Algorithm, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
+from jfed.experiment._attacks import factories
 from jfed.experiment._attacks.threat_model import is_none
 from jfed.experiment._by_name import Values
 from jfed.experiment._wrappers.wrapper import Changes, Wrapper
@@ -135,6 +136,19 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
 def of_metrics(metrics: Mapping[str, Any]) -> list[Event]:
     """What the metrics of a round, or their shapes, leave out."""
     return [] if "traffic" in metrics else [Event("uncounted", "bytes")]
+
+
+def of_own_tests(cell: "Cell", algorithm: Algorithm, evaluated: Collection[str]) -> list[Event]:
+    """What the comparison measures for other rows, and not for one whose clients test themselves."""
+    if _declaration.of(algorithm).tests_itself is None or cell.evaluate is not None:
+        return []
+    scored, values = cell.workload.scored, cell.by_name()
+    missing = [name for name in dict.fromkeys([*scored.shown, *scored.metrics]) if name not in evaluated]
+    if values["metrics"] is not cell.workload.metrics:
+        missing.append("the function `metrics`")
+    if cell.threat is not None and factories.success_metrics(values, factories.attack_of(cell.threat, values)):
+        missing.append("the success rate of the attack")
+    return [Event("caveat", "", f"its clients test themselves, without {name}") for name in missing]
 
 
 def _watched_in_python(cell: "Cell", algorithm: Algorithm) -> Algorithm:

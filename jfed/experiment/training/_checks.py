@@ -108,6 +108,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         program, state, means, calls_host, events = run
         if not declaration.in_python:
             _effects.report([*events, *witness.expected(one, parts.algorithm)])
+        _effects.report(witness.of_own_tests(one, parts.algorithm, means))
         has_float_arguments &= bool(floats.for_method)
         _check_devices(program)
         parts.check()

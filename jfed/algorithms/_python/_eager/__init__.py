@@ -4,6 +4,7 @@
     arguments   what it gets
     datasets    a client's examples, as its model takes them
     state       stores what a client keeps, such as modules and optimizers, without pickle
+    remade      finds changes in what cannot be stored, and so is made anew in each round
     devices     lets code for a GPU run where PyTorch has none
     exchange    gives the results to the exchange of any round in Python: uplink, bytes, clock and limits
     summed      gives them to `federated` instead, for a summation or a server optimizer

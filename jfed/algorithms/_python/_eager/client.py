@@ -15,15 +15,18 @@ from jfed._storage import _snapshots
 from jfed._training import _declaration
 from jfed._user_code import _variables
 from jfed.algorithms._python._arrays import Arrays, copied
-from jfed.algorithms._python._eager import datasets, devices
+from jfed.algorithms._python._eager import datasets, devices, remade
 from jfed.algorithms._python._eager.arguments import NAMES, OF_TORCH, Arguments, Call
-from jfed.algorithms._python._eager.state import Stored, Surroundings
+from jfed.algorithms._python._eager.state import OF_OBJECT, Stored, Surroundings
 from jfed.core import Tree
 from jfed.models.members import members_of
 from jfed.models.parts import Part
 from jfed.models.pytorch import origin_of
 
 _STATE, _ATTRIBUTES = "state", "self"  # the two parts of what a client keeps
+
+note_once = functools.cache(messages.note)
+"""For what all clients, rounds and seeds would repeat."""
 
 
 class Result(NamedTuple):
@@ -60,6 +63,7 @@ class Client:
             raise ValueError(f"{where}(model): a client in Python trains a whole module. Freeze parameters in PyTorch.")
         self.arrays = Arrays(where, model, self.is_torch)
         self._for_torch = datasets.ForTorch(model) if self.is_torch else None
+        self._lost = set[str]()  # the attributes of which it has warned
         self._lacks_cuda, self._has_gpu = False, self.is_torch and devices.best().type != "cpu"
         for one in (function, test) if callable(test) else (function,):
             self._check_arguments(one, ("client",) * (one is test))
@@ -100,10 +104,11 @@ class Client:
                 arguments.as_list(), {} if call.context is None else arguments["context"]
             )
             share, returned = count / max(len(arguments["dataset"]), 1), (arguments.from_list(lists), None, metrics)
-        elif _is_object(returned):
-            attributes = vars(returned)
+        elif surroundings is not None:
+            attributes, checksums = vars(returned), surroundings.checksums()
             reads_steps |= hasattr(returned, "fit") and _validate.takes(returned.fit, "steps")
             returned = arguments.call(returned.fit) if hasattr(returned, "fit") else _as_in_pfllib(returned, arguments)
+            self._warn_of_lost_changes(surroundings, checksums)
         if self.is_torch and _torch.package().initial_seed() != call.seed and not arguments.has("seed"):
             messages.warn(
                 messages.DoubtfulTraining,
@@ -162,6 +167,21 @@ class Client:
                     f"Give it a method `fit` with the argument `{given[0]}`."
                 )
 
+    def _warn_of_lost_changes(self, surroundings: Surroundings, checksums: dict[str, remade.Checksum]) -> None:
+        """Warns if training has changed an attribute that the next round gets from the constructor again."""
+        for path, checksum in surroundings.checksums().items():
+            if checksum != checksums[path] and path not in self._lost:
+                self._lost.add(path)
+                kind = type(surroundings.of_constructor()[path]).__name__
+                messages.warn(
+                    messages.DoubtfulTraining,
+                    f"{self._where}: a client changes `self.{path}`, and a checkpoint cannot store this {kind}, so "
+                    "each round begins with a new one",
+                    "Make it in the method that trains, and keep what later rounds need as arrays",
+                )
+            elif not checksum.is_complete and path not in self._lost:
+                note_once(f"{self._where}: jfed can neither store nor read `self.{path}`, so each round has a new one.")
+
     def _restore_state(self, arguments: Arguments) -> None:
         if arguments.stored is not None:
             arguments.state.update(self._surroundings(arguments).restored(arguments.stored, _STATE))
@@ -170,7 +190,7 @@ class Client:
         """Those of a call, with what the constructor of an object has just `made`."""
         given = arguments.data_sets() | ({} if made is None else {"object": made} | arguments.examples())
         shared = {*map(id, [*given.values(), *self._reached])} - {id(None)}
-        attributes = {f"object.{name}": x for name, x in getattr(made, "__dict__", {}).items()}
+        attributes = {OF_OBJECT + name: x for name, x in getattr(made, "__dict__", {}).items()}
         return Surroundings(given | arguments.own_module() | attributes, shared, self._classes, self._by_name)
 
     @functools.cached_property
@@ -224,7 +244,10 @@ class Client:
         if not isinstance(metrics, Mapping):
             raise _Refused(f"it returns {_validate.shown(metrics)}. Return a dict of numbers.")
         values = {name: _torch.array(x) for name, x in metrics.items()}
-        return {name: float(x.item()) for name, x in values.items() if x.size == 1 and x.dtype.kind in "biuf"}
+        numbers = {name: float(x.item()) for name, x in values.items() if x.size == 1 and x.dtype.kind in "biuf"}
+        for name in (name for name in values if name not in numbers):
+            note_once(f"{self._where}: the metric {name!r} of its clients is not one number, so it is left out.")
+        return numbers
 
     def _guarded(self, function: Callable[[Call], Any], call: Call, when: str) -> Any:
         """Seeds all generators, and repeats a call that has asked for a missing GPU on another device."""

@@ -19,7 +19,7 @@ from jfed.algorithms._python import _arrays
 from jfed.algorithms._python._clients import Asked, Clients, Slot, by_downlink, from_exact
 from jfed.algorithms._python._eager import datasets
 from jfed.algorithms._python._eager.arguments import Call
-from jfed.algorithms._python._eager.client import Result
+from jfed.algorithms._python._eager.client import Result, note_once
 from jfed.algorithms._python._exchange import Results, Sent, Task, as_sent
 from jfed.algorithms._python._method import STATES, seed_of
 from jfed.algorithms._python._reply import Reply
@@ -128,6 +128,10 @@ class EagerClients(Clients):
                 f"{method.where}: a client returns weights of other names or shapes than it was sent, so no uplink or "
                 "attack acts on their change",
                 "Return the same weights, and anything else among the further arrays",
+            )
+        if attacks and attack.changes_update and result.further:
+            note_once(
+                f"{method.where}: the attack changes a client's weights, and not the further arrays that it sends."
             )
         if attacks and result.first is not None:
             result = result._replace(

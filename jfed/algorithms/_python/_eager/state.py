@@ -20,9 +20,13 @@ import numpy as np
 from jfed import _torch
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
+from jfed.algorithms._python._eager import remade
 
 Stored = dict[str, tuple[str, list[Any]]]
 """For each part of a state, an outline as JSON and its arrays."""
+
+OF_OBJECT = "object."
+"""Begins the paths of the attributes of a client's object."""
 
 _LIBRARIES = "torch", "torchvision", "timm", "sklearn", "argparse"
 _OF_DATA = "dataset "  # begins the paths of the arrays of a client's examples
@@ -63,6 +67,16 @@ class Surroundings:
             return {}
         outline, arrays = stored[name]
         return dict(_Decoder(self, arrays).value(json.loads(outline)))
+
+    def of_constructor(self) -> dict[str, Any]:
+        """The attributes and their parts that cannot be stored, and so begin anew in each round, by their paths."""
+        own = {path: x for path, x in self.values.items() if path.startswith(OF_OBJECT) and id(x) not in self._shared}
+        return {path.removeprefix(OF_OBJECT): x for path, x in own.items()}
+
+    def checksums(self) -> dict[str, remade.Checksum]:
+        """Of each of those, without what it holds of the stored and the shared objects."""
+        others = {*self._shared, *map(id, self.made.values())}
+        return {path: remade.checksum(x, others) for path, x in self.of_constructor().items()}
 
     def _walked(self, roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         waiting, seen = collections.deque(roots.items()), dict[int, Any]()
