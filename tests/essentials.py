@@ -59,6 +59,7 @@ PACKAGES = {  # besides the laws
         "algorithms/builder a_stack_has_each what_cannot_work",
         "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
         "algorithms/eager equal_bytes draws_differ an_exception what_it_cannot",
+        "algorithms/refusals it_is_short",
     ],
     "analysis": ["analysis/count"],
     "availability": ["sampling", "availability dropout partial_work"],

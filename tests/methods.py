@@ -8,9 +8,23 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import problem
+from helpers import eager_methods
 from problem import cohort_of
 
-from jfed import algorithms, availability, compress, graphs, ledger, local, models, privacy, problems, tree, vertical
+from jfed import (
+    aggregate,
+    algorithms,
+    availability,
+    compress,
+    graphs,
+    ledger,
+    local,
+    models,
+    privacy,
+    problems,
+    tree,
+    vertical,
+)
 from jfed._training._declaration import wrapped
 from jfed.algorithms import (
     Kind,
@@ -482,6 +496,16 @@ METHODS = {
     ),
     "aggregator of the stack": (WORK, functools.partial(federated, aggregator=largest_weight())),
 }
+IN_PYTHON = {  # which cannot be traced, and so have only some of the common tests
+    "eager": (SGD, eager_methods.drawing),
+    "eager, with an uplink": (
+        SGD,
+        functools.partial(eager_methods.drawing, uplink=half_now_half_later(), num_clients=12),
+    ),
+    "eager, secure sum": (SGD, functools.partial(eager_methods.drawing, summed_as=privacy.fixed_point())),
+    "eager, own server": (SGD, functools.partial(eager_methods.under_own_server, aggregator=aggregate.median())),
+}
+ROWS = METHODS | IN_PYTHON
 ON_FACTORS = {name for name, (work, _) in METHODS.items() if work is LORA}
 ON_NODES = {name for name, (work, _) in METHODS.items() if work is ON_GRAPH}
 IDS = [3, 0, 12, 5, 1, 12, 7, 11, 2]  # 12 is an empty slot
@@ -490,7 +514,7 @@ KEY = jax.random.key(1, impl="rbg")  # JAX itself draws from it differently unde
 
 def make(method, client_map):
     """The method of a row."""
-    work, maker = METHODS[method]
+    work, maker = ROWS[method]
     return maker(work, client_map=client_map)
 
 
@@ -499,7 +523,7 @@ def two_rounds(one_round, method, state, ids=IDS, place=lambda tree: tree):
 
     The traffic and the private steps of the second are those of each client of the population.
     """
-    first = cohort_of(ids, METHODS[method][0])
+    first = cohort_of(ids, ROWS[method][0])
     slot = {client: row for row, client in enumerate(ids)}
     steps, weight = np.array(first.steps), np.array(first.weight)
     steps[slot[3]], steps[slot[5]], weight[slot[0]] = min(steps[slot[3]], 2), 0, 0.0

@@ -13,7 +13,7 @@ import pytest
 import together
 import two_process_methods
 from helpers.cases import cases
-from methods import IDS, KEY, METHODS, make, two_rounds
+from methods import IDS, IN_PYTHON, KEY, METHODS, ROWS, make, two_rounds
 from problem import PARAMS, POPULATION, cohort_of
 
 from jfed import checkpoint, mesh, run, sampling, tree
@@ -61,16 +61,17 @@ def compiled(method, client_map):
         traces.append(method)
         return algorithm.round(state, cohort, key)
 
-    return algorithm, _cores.jit(one_round), traces
+    return algorithm, one_round if method in IN_PYTHON else _cores.jit(one_round), traces
 
 
 def after_two_rounds(method, client_map, ids=IDS):
-    """State and metrics."""
+    """State and metrics; of a state in Python only the model, on which its other parts have acted."""
     algorithm, one_round, _ = compiled(method, client_map)
     state = algorithm.init(PARAMS)
     if client_map in MESHES:  # else the state would move there after the first round, for a second compilation
         state = mesh.replicate(state, MESHES[client_map])
-    return two_rounds(one_round, method, state, ids)
+    state, metrics = two_rounds(one_round, method, state, ids)
+    return algorithm.params(state) if method in IN_PYTHON else state, metrics
 
 
 @functools.lru_cache(maxsize=1)
@@ -114,7 +115,7 @@ def test_lanes_and_the_order_of_clients_change_nothing_and_nothing_compiles_afte
     [
         pytest.param(m, c, marks=[pytest.mark.xdist_group(m), *([] if (m, c) in default else [pytest.mark.slow])])
         for default in [{("scaffold", "sharded lanes(2)"), ("aggregator of the stack", "sharded vectorised")}]
-        for m in METHODS
+        for m in ROWS
         for c in (list(MAPS)[1:] if m in [*MECHANISMS, *OTHERS[-4:]] else ONE_OF_EACH)
         if c != "lanes(3)"
     ],
@@ -123,7 +124,20 @@ def test_every_client_map_gives_the_same_state_and_metrics(method, client_map):
     problem.close(after_two_rounds(method, client_map), reference(method))
 
 
-@over([*MECHANISMS, *OTHERS], default=["scaffold"])
+@over(IN_PYTHON)
+def test_the_order_of_clients_in_python_changes_nothing_and_nothing_compiles_after_the_first_round(method, caplog):
+    problem.close(after_two_rounds(method, "lanes(3)", ids=IDS[::-1]), reference(method))
+    algorithm, one_round, _ = compiled(method, "lanes(3)")
+    cohorts = [cohort_of(list(ids), ROWS[method][0]) for ids in (IDS, [12] * 7 + [1, 4], range(11, 2, -1))]
+    state, _ = one_round(algorithm.init(PARAMS), cohorts[0], KEY)
+    with jax.log_compiles():
+        for cohort in cohorts:
+            state, _ = one_round(state, cohort, KEY)
+    assert "Compiling" not in caplog.text
+    assert np.abs(state.params["w"] - PARAMS["w"]).max() > 1e-3
+
+
+@over([*MECHANISMS, *OTHERS, *IN_PYTHON], default=["scaffold"])
 def test_empty_slots_do_not_matter(method):
     filled = [i for i in IDS if i != 12]
     problem.close(after_two_rounds(method, "vectorised", ids=filled), reference(method))
@@ -151,14 +165,16 @@ def test_seeds_run_side_by_side_as_they_run_alone(method):
         problem.close(tree.take(together, i), whole_run(keys[i]))
 
 
-@over(METHODS, default=MECHANISMS)
+@over(ROWS, default=MECHANISMS)
 def test_a_run_saved_and_restored_goes_on_in_the_same_bits(method, tmp_path):
     algorithm, one_round, _ = compiled(method, "lanes(3)")
-    cohort = cohort_of(IDS, METHODS[method][0])
+    cohort = cohort_of(IDS, ROWS[method][0])
     state, _ = one_round(algorithm.init(PARAMS), cohort, KEY)
     checkpoint.save(tmp_path, 1, state)
     _, restored = checkpoint.restore(tmp_path, algorithm.init(PARAMS))
     again = (one_round(s, cohort, jax.random.fold_in(KEY, 1)) for s in (state, restored))
+    if method in IN_PYTHON:  # whose snapshots are equal only to themselves
+        again = ((after.params, after.at_clients.value, metrics) for after, metrics in again)
     jax.tree.map(np.testing.assert_array_equal, *again)
 
 

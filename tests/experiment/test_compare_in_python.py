@@ -8,12 +8,12 @@ import sys
 import jax
 import numpy as np
 import pytest
-from helpers import python_rounds
+from helpers import eager_methods, python_rounds
 from helpers.python_rounds import fedavg
-from helpers.small_comparisons import TEST, compared
+from helpers.small_comparisons import MODEL, TEST, compared
 from problem import close
 
-from jfed import algorithms, experiment, models
+from jfed import algorithms, checkpoint, clients, experiment, mesh, models
 
 
 def check_same(result, *names):
@@ -105,3 +105,33 @@ def test_a_killed_run_resumes_to_the_same_bits(name, tmp_path):
     assert 0 < resumed[0][0]["round"] < python_rounds.ROUNDS
     close(resumed[-1][1], whole[-1][1], 0)
     assert resumed[-1][0] | {"seconds": 0} == whole[-1][0] | {"seconds": 0}
+
+
+@pytest.mark.slow
+def test_a_killed_comparison_of_clients_in_python_resumes_to_the_same_bits(tmp_path):
+    killed, whole = tmp_path / "killed", tmp_path / "whole"
+    command = [sys.executable, "-c", "from helpers import eager_methods; eager_methods.to_be_killed()", killed]
+    env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
+        assert "now\n" in process.stdout
+        process.send_signal(signal.SIGKILL)
+    assert process.returncode == -signal.SIGKILL
+    (rows,) = [path for path in killed.rglob("metrics.jsonl") if checkpoint.latest(path.parent / "checkpoints") == 4]
+    before = rows.read_text().splitlines()
+    resumed, expected = (dict(eager_methods.comparison(folder)["drawing"]) for folder in (killed, whole))
+    assert len(before) == 6 and rows.read_text().splitlines()[:4] == before[:4]  # with their seconds: not trained again
+    np.testing.assert_equal(resumed | {"seconds": 0}, expected | {"seconds": 0})
+    for seed in range(2):
+        close(*(experiment.load_model(x, "drawing", seed=seed, model=MODEL)[1] for x in (killed, whole)), 0)
+
+
+@pytest.mark.slow
+def test_clients_in_python_give_the_same_curves_on_any_devices(request):
+    def curves(**values):
+        return dict(compared([eager_methods.drawing], None, uplink="top_k:0.5+error_feedback", **values)["drawing"])
+
+    expected = curves()
+    found = [curves(client_map=...), curves(client_map=clients.sharded(mesh.make(), clients.lanes(1)))]
+    request.getfixturevalue("pretended_gpu")
+    for one in (*found, curves(client_map=...)):
+        close(one | {"seconds": 0}, expected | {"seconds": 0})

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 import pytest
 import records
+from helpers import eager_methods
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of, compared, planned
 
@@ -23,6 +24,7 @@ from jfed.experiment import _by_name, registry
 from jfed.experiment.cell import traffic_of_test
 from jfed.experiment.plan import _ambiguities
 from jfed.experiment.training import _checks
+from jfed.report import _caveats, _columns
 from jfed.run.rounds import sampled_round
 
 SETUPS = {name.removeprefix("method: "): x for name, x in records.comparisons().items() if name.startswith("method: ")}
@@ -253,6 +255,22 @@ def test_a_wrapped_round_in_python_trains_as_it_does_alone(tmp_path):
         np.testing.assert_array_equal(result["wrapped"][column], result["plain"][column])
     with pytest.raises(ValueError, match="hides in_python, whose round is Python. Make it by algorithms.wrapped"):
         compared([through_function(in_python, by_hand)], tmp_path / "by hand")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [eager_methods.drawing, eager_methods.self_testing, eager_methods.under_own_server])
+def test_clients_in_python_are_trained_timed_and_tested_alike_in_every_wrapper(make, tmp_path):
+    def by_wrapped(method):
+        return algorithms.wrapped(method, round=by_hand(method).round)
+
+    methods = {"plain": make, "partial": functools.partial(make), "function": through_function(make)}
+    methods |= {"replaced": through_function(make, unchanged_round), "wrapped": through_function(make, by_wrapped)}
+    result = compared(methods, tmp_path, rounds=2, clock="per_step:0.01", uplink="top_k:0.5")
+    for label in methods:
+        np.testing.assert_equal(dict(result[label]) | {"seconds": 0}, dict(result["plain"]) | {"seconds": 0})
+    assert len(set(_caveats.by_row(result, _columns.keys_of(result)))) == 1
+    with pytest.raises(ValueError, match="hides .*, whose round is Python. Make it by algorithms.wrapped"):
+        compared([through_function(make, by_hand)], tmp_path / "by hand")
 
 
 CHAINS = {
