@@ -9,8 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
-
 
 def own() -> contextlib.AbstractContextManager:
     """Within this block, values may pass from the host to a device."""
@@ -22,15 +20,15 @@ def counter(t: int | jax.Array) -> int | jax.Array:
     return jax.device_put(t) if _is_guarded() else t
 
 
-def only_of_arguments(function: Callable) -> Callable:
+def only_of_arguments(function: Callable, within: Callable[[], Any] = contextlib.nullcontext) -> Callable:
     """The same function, for one that makes constants outside a program. Arrays of numpy that it gets are reported.
 
-    Each round of jfed's that is not compiled is entered here, so a refusal loses its frames as in a compiled one.
+    `within` makes a further context for each call, which then needs no wrapper and no frame of its own.
     """
 
     @functools.wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
-        with _validate.Briefly():
+        with within():
             if not _is_guarded():
                 return function(*args, **kwargs)
             for x in jax.tree.leaves((args, kwargs)):

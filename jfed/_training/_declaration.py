@@ -22,7 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks
+from jfed import _marks, _validate
 from jfed._jax import transfers
 from jfed._training import _keys
 from jfed._user_code import _variables
@@ -286,9 +286,12 @@ def marked(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
 
 
 def _guarded(function: Callable) -> Callable:
-    """A function of jfed that is not compiled makes constants, which `jax.transfer_guard` must not report."""
+    """A function of jfed that is not compiled makes constants, which `jax.transfer_guard` must not report.
+
+    A refusal of the user's code loses its frames here, as it does in a compiled round.
+    """
     is_plain = inspect.isfunction(function) and _variables.package_of(function) == "jfed"
-    guarded = transfers.only_of_arguments(function) if is_plain else function
+    guarded = transfers.only_of_arguments(function, _validate.Briefly) if is_plain else function
     return function if guarded is function else _marks.in_place_of(function, guarded)
 
 
