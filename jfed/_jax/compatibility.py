@@ -367,6 +367,7 @@ def _usual_layout() -> Any:
 
 _TRACED_SIZE = re.compile(
     r"(Shapes must be 1D sequences of concrete|Array slice indices must have static|must have __hash__ and __eq__"
+    r"|Slice entries must be static"  # the words of 0.10 for a slice
     r"|expected a sequence of integers|unhashable type).*Trace[rd]"
 )
 
