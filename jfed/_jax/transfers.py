@@ -20,18 +20,22 @@ def counter(t: int | jax.Array) -> int | jax.Array:
     return jax.device_put(t) if _is_guarded() else t
 
 
-def only_of_arguments(function: Callable) -> Callable:
-    """The same function, for one that makes constants outside a program. Arrays of numpy that it gets are reported."""
+def only_of_arguments(function: Callable, within: Callable[[], Any] = contextlib.nullcontext) -> Callable:
+    """The same function, for one that makes constants outside a program. Arrays of numpy that it gets are reported.
+
+    `within` makes a further context for each call, which then needs no wrapper and no frame of its own.
+    """
 
     @functools.wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
-        if not _is_guarded():
-            return function(*args, **kwargs)
-        for x in jax.tree.leaves((args, kwargs)):
-            if isinstance(x, np.ndarray):
-                jnp.asarray(x)
-        with own():
-            return function(*args, **kwargs)
+        with within():
+            if not _is_guarded():
+                return function(*args, **kwargs)
+            for x in jax.tree.leaves((args, kwargs)):
+                if isinstance(x, np.ndarray):
+                    jnp.asarray(x)
+            with own():
+                return function(*args, **kwargs)
 
     is_wrapped = getattr(function, "__code__", None) is guarded.__code__  # type: ignore[attr-defined]
     return function if is_wrapped else guarded
