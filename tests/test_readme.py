@@ -276,6 +276,13 @@ def test_the_code_for_a_split_model_learns_and_saves(tmp_path, monkeypatch):
     assert curves["loss"][0, 1] < curves["loss"][0, 0] and curves["mfu"][0, 1] > 0 and (tmp_path / "adapter").is_dir()
 
 
+@pytest.mark.slow
+def test_the_code_about_online_learning_beats_a_frozen_model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    result = run(HOUSE / "docs" / "online.md")["result"]
+    assert result.final("offloading") < result.final("fedavg") < 0.8 * result.final("frozen")
+
+
 def test_no_other_page_has_code_that_is_not_run():
     with_code = {page.name for page in manual.PAGES if "```python" in page.read_text()}
     assert with_code == {
@@ -286,7 +293,7 @@ def test_no_other_page_has_code_that_is_not_run():
         "language_models.md",  # which runs in experiment/test_own_strategies.py
         *("evaluation.md", "settings.md", "optimisation.md", "graphs.md", "files.md"),
         *("cpu.md", "data.md", "compression.md", "decentralised.md", "mesh.md"),  # these run in test_guides.py
-        *("images.md", "attacks.md", "texts.md", "vertical.md"),
+        *("images.md", "attacks.md", "texts.md", "vertical.md", "online.md"),
         *("write_a_method.md", "at_the_client.md", "compiled_methods.md"),  # these run in algorithms/
     }
 

@@ -50,6 +50,7 @@ _LAZY = {
     "femnist": "image_sets",
     "shakespeare": "natural",
     "heart": "natural",
+    "flights": "series",
     "mnist_by_writer": "natural",
     "Table": "table",
     "read_table": "table",

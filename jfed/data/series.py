@@ -4,6 +4,8 @@ Notation: E examples, F features.
 """
 
 from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -11,6 +13,26 @@ from jfed import _machine, _validate, messages
 from jfed.core import Population, Tree
 from jfed.data import _parts
 from jfed.data._checks import leaf_named
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def flights() -> "pd.DataFrame":
+    """Loads 31,981 flights that left New York in 2013, a stream that drifts: winds change the time in the air.
+
+    The columns are `date`, `airline` (16), `origin` (3 airports), `miles`, the parts `miles_east` and `miles_north` of
+    that distance in the direction of departure, and `minutes` in the air.
+
+    Source: US Bureau of Transportation Statistics, by Wickham's nycflights13, CC0; every tenth flight that has a time
+    in the air and a known destination.
+
+    >>> flights().iloc[0].tolist()[:3]
+    ['2013-01-01', 'UA', 'EWR']
+    """
+    import pandas as pd
+
+    return pd.read_csv(Path(__file__).parent / "embedded" / "flights.csv.xz")
 
 
 @messages.passes_doubts_on

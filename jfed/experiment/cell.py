@@ -254,7 +254,7 @@ class Cell:
             summarise=summarise,
             global_model=functools.partial(global_model, algorithm, declared, values),
         )
-        return self.workload.around(parts, values, self._order)
+        return self.workload.around(parts, values | {"every": self.every}, self._order)
 
     def _bare_algorithm(self) -> Algorithm:
         """What its method returns, before any wrapper of the comparison."""

@@ -386,6 +386,8 @@ def _goal(
         if options.get("result", "last") != "last" or options["last"] != 1:
             raise ValueError("compare: the result of stages is that of their end. Leave out `result` and `last`.")
         protocol = None
+    if workload.clients.are_streams and (options.get("result", "last") != "last" or options["last"] != 1):
+        raise ValueError("compare(online=...): its result covers all periods. Leave out `result` and `last`.")
     goal = Goal(
         metric=metric,
         last=options["last"],

@@ -138,6 +138,10 @@ _ROWS = (
     Option("window", "whole", "call", "forecasts the label of a time series from so many earlier rows", yields=True,
            topic="tables"),
     Option("horizon", "whole", "call", "the rows that a window forecasts", default=1, yields=True, topic="tables"),
+    Option("online", "any", "call", "tests on each period's examples, then trains on them; its length, such as 1d",
+           yields=True, topic="scenarios"),
+    Option("history", "whole", "call", "the first periods of online learning, which train and scale, and test nothing",
+           default=10, yields=True, topic="scenarios"),
     Option("data_name", "text", "call", "the name of the data set in the caption", yields=True, single=True,
            topic="data"),
 
@@ -214,6 +218,7 @@ _ROWS = (
     Option("replay", "whole", "scenario", "the examples of earlier tasks that each client keeps"),
     Option("forget", "list", "scenario", "the clients to unlearn: names, numbers or a share"),
     Option("stage_rounds", "list", "scenario", "of each task, or of training, unlearning and recovery"),
+    Option("remember", "whole", "scenario", "the last periods whose examples a client keeps online; by default all"),
 
     Option("epochs", "whole", "sgd", "local epochs in a round",
            default=1, caption="Local epochs: {}.", also_called=("local_epochs",), last_counts=True),

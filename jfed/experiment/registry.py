@@ -41,6 +41,7 @@ from jfed.experiment import (
     _by_name,
     _configured,
     _dp_fedavg,
+    _online_baselines,
     _optimizers,
     _servers,
     _spelling,
@@ -79,7 +80,11 @@ KINDS = {
         "work num_clients",
         {"proxskip": "scaffnew", "dcgd": "compressed_gd", "gcfl+": "gcfl_plus", "fed_pub": "fedpub"},
     ),
-    "baseline": Kind((_bigram, _vertical), "bigram vertical", "vocabulary_size work bytes_of_example"),
+    "baseline": Kind(
+        (_bigram, _online_baselines, _vertical),
+        "bigram frozen offloading vertical",
+        "vocabulary_size work bytes_of_example timeline",
+    ),
     "strategy": Kind((_strategies,), _declared(_strategies), "optimizer model loss workers mesh batch"),
     "all_reduce": Kind(
         (collectives, jax.lax),

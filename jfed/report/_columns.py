@@ -93,6 +93,8 @@ def label_of(result: "Comparison", name: str) -> tuple[str, float]:
 
 
 def _label_of_metric(result: "Comparison", name: str) -> tuple[str, float]:
+    if name == "round" and len(periods := {plan.facts.get("online") for plan in result.plans}) == 1 and all(periods):
+        return f"time, in periods of {periods.pop()}", 1.0
     if name == "loss" and _has_problem(result):
         return "f(x)", 1.0
     if name in _OF_TOKENS and has_tokens(result):

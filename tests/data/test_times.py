@@ -37,7 +37,7 @@ def shuffled_order(times, **options):
     """The places in `times` of shuffled rows, once they are ordered."""
     places = np.random.default_rng(0).permutation(len(times))
     frame = pd.DataFrame({"when": np.asarray(times)[places]})
-    return places[_times.order_of(frame, "when", None, **options)].tolist()
+    return places[_times.times_of(frame, "when", None, **options).order].tolist()
 
 
 @pytest.mark.parametrize("name", IN_ORDER)
@@ -66,14 +66,14 @@ def test_numbers_with_two_readings_are_refused(times):
 def test_an_october_that_has_lost_its_zero_is_found_by_its_row():
     frame = pd.DataFrame({"when": [2020.1, 2020.4, 2020.7, 2020.10, 2021.1, 2021.4]})
     with pytest.raises(ValueError, match=r"line 4.*January or October"):
-        _times.order_of(frame, "when", None, are_series=False)
+        _times.times_of(frame, "when", None, are_series=False)
 
 
 def test_the_order_of_the_rows_tells_day_from_month():
     frame = pd.DataFrame({"when": [int(f"{day}{month:02}2020") for month in (1, 2, 3) for day in (1, 2, 3)]})
-    assert _times.order_of(frame, "when", None, are_series=False).tolist() == list(range(9))
+    assert _times.times_of(frame, "when", None, are_series=False).order.tolist() == list(range(9))
     with pytest.warns(messages.DoubtfulData, match="ordered as plain numbers"):
-        _times.order_of(frame.sort_values("when"), "when", None, are_series=False)
+        _times.times_of(frame.sort_values("when"), "when", None, are_series=False)
 
 
 IN_ROWS = {
@@ -87,7 +87,7 @@ IN_ROWS = {
 @pytest.mark.parametrize("name", IN_ROWS)
 def test_a_date_with_few_digits_is_read_if_the_rows_have_its_order_and_else_refused(name):
     frame = pd.DataFrame({"when": IN_ROWS[name]})
-    assert _times.order_of(frame[::-1], "when", None, are_series=True).tolist() == list(range(len(frame)))[::-1]
+    assert _times.times_of(frame[::-1], "when", None, are_series=True).order.tolist() == list(range(len(frame)))[::-1]
     with pytest.raises(ValueError, match="or as a plain number"):
         shuffled_order(IN_ROWS[name], are_series=False)
 
@@ -97,10 +97,10 @@ def test_regular_runs_that_the_order_would_interleave_are_warned_of():
         {"when": [int(f"{time:%d%m%H}") for time in pd.date_range("2020-01-01", periods=150, freq="12h")]}
     )
     with pytest.warns(messages.DoubtfulData, match="regular runs"):
-        _times.order_of(frame, "when", None, are_series=False)
+        _times.times_of(frame, "when", None, are_series=False)
     sites = pd.DataFrame({"when": np.append(np.arange(5000, 5040), np.arange(5000, 5040) + 0.5)})
-    _times.order_of(sites, "when", np.arange(80) // 40, are_series=False)
-    _times.order_of(pd.DataFrame({"when": np.r_[:20, 21, 20, 22:50, 51, 50, 52:80]}), "when", None, are_series=False)
+    _times.times_of(sites, "when", np.arange(80) // 40, are_series=False)
+    _times.times_of(pd.DataFrame({"when": np.r_[:20, 21, 20, 22:50, 51, 50, 52:80]}), "when", None, are_series=False)
 
 
 @pytest.mark.parametrize("times", [[2018.5, 2019.25, 2019.5, 2020.1, 2021.33], ["-1,5", "-0,5", "1", "2"]])

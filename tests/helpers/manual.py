@@ -92,6 +92,7 @@ def shortened(line):
     words = [re.sub(r",rounds=\d+,every=\d+", ",rounds=1", _SMALLER.get(word, word)) for word in words]
     has_stages = {"--tasks", "--forget", "--attack"} & {*words}
     values = {"--seeds": "1", "--rounds": "5" if has_stages else "2"}
+    values |= {"--rounds": "12"} if "--online" in words else {}  # ten are the history
     values |= {"--attack-end": "4"} if "--attack-end" in words else {}
     for flag, value in values.items():
         at = words.index(flag) if flag in words else len(words)
@@ -214,6 +215,11 @@ _FILES = {
         "load.csv",
         "site,date,load",
         [(site, np.datetime64(19_723 + day, "D"), np.sin(day).round(3)) for site in "ab" for day in range(200)],
+    ),
+    "readings.csv": lambda: _table(
+        "readings.csv",
+        "site,date,heat,fault",
+        [("ab"[i % 2], np.datetime64(19_723 + i // 10, "D"), i % 7, int(i % 7 > 4)) for i in range(300)],
     ),
     "input.txt": lambda: Path("input.txt").write_text("\n".join(map(_sentence, range(400)))),
     "posts.jsonl": lambda: _frame("posts.jsonl", [{"author": f"a{i % 12}", "post": _sentence(i)} for i in range(240)]),

@@ -1,7 +1,7 @@
 """Orders the rows of a table by a column of times."""
 
 import warnings
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -9,7 +9,19 @@ from jfed import messages
 from jfed.data._tables import _cells, _frames, _numeric_dates
 
 
-def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bool, **form: Any) -> np.ndarray:
+class Times(NamedTuple):
+    """A column of times."""
+
+    values: np.ndarray  # [E] float64; for dates, seconds since 1970 in UTC
+    kind: Literal["dates", "numbers", "order"]  # the last: dates such as 12.2020, of which only the order is known
+
+    @property
+    def order(self) -> np.ndarray:
+        """The indices of the rows, from the oldest to the newest; equal times keep their order."""
+        return np.argsort(self.values, kind="stable")
+
+
+def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bool, **form: Any) -> Times:
     """Reads a column of numbers, or of dates that have only one reading; `_numeric_dates` tells these two apart.
 
     Dates may be written as numbers: 20200131, 31012020, 202001, 2020.1 to 2020.12, 2020.131, 12.2020, a year and its
@@ -32,7 +44,7 @@ def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
       **form: the arguments of `read_table` that describe the file.
 
     Returns:
-      The indices of the rows, from the oldest to the newest.
+      The time of each row.
     """
     import pandas as pd
 
@@ -42,18 +54,22 @@ def order_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     written = _as_written(cells.frame[column])
     numbers = written.str.replace(form.get("decimal") or _decimal_sign(cells, written), ".")
     times = pd.to_numeric(numbers, errors="coerce").to_numpy(float)
+    plain = None
     if np.isnan(times[0]) or written.str.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d").all():
         dates = _dates(written)
         times = (dates - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(float)
     elif np.isfinite(times).all():
-        times = _of_numbers(cells, column, numbers, times, owner)
+        plain, times = times, _of_numbers(cells, column, numbers, times, owner)
     if not np.isfinite(times).all():
         raise cells.error(
             column, ~np.isfinite(times), ", which is no time or has two readings. Write it as in 2024-12-31 23:59."
         )
     if are_series:
         _check_steps(cells, column, times, owner)
-    return np.argsort(times, kind="stable")
+    if plain is None:
+        return Times(times, "dates")
+    has_their_order = np.array_equal(*(np.unique(x, return_inverse=True)[1] for x in (plain, times)))
+    return Times(plain, "numbers") if has_their_order else Times(times, "order")
 
 
 def _as_written(column: Any) -> Any:

@@ -153,7 +153,7 @@ def root_of(workload: Workload, run: Run) -> Root:
     (population, _), stages = run.examples(workload.clients), workload.stages
     if stages is not None:  # neither a later task nor a client to forget
         population = stages.view(population, jnp.int32(sum(stages.rounds) if stages.leaving else 0))
-    _, rows = owned_rows("compare", population)
+    _, rows = owned_rows("compare", workload.clients.at_start(population))
     drawn = np.random.default_rng(0).permutation(rows)[:_ROOT]
     examples = jax.tree.map(lambda x: np.asarray(x)[drawn], population.examples)
     return Root(examples, max(round(len(rows) / len(population.size)), 1))

@@ -144,6 +144,8 @@ def _check_options(cell: Cell) -> None:
         raise _Refused("it pools the examples of all clients.")
     if budget.kind == "example" and cell.workload.stages is not None:
         raise _Refused("its clients change their examples from stage to stage.")
+    if budget.kind == "example" and cell.clients.are_streams:
+        raise _Refused("its clients get new examples in each round.")
     if needs == "summed_as" and _is_in_python(cell):
         raise _Refused("its noise is for a sum of messages, and a round in Python sees each of them.")
     if needs not in takes and not (needs == "work" and _by_name.takes_work(cell.method, cell.values)):

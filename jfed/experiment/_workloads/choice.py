@@ -16,6 +16,7 @@ from jfed.experiment._workloads import (
     examples,
     graph,
     graph_features,
+    online,
     parties,
     protocol,
     server_data,
@@ -35,6 +36,7 @@ from jfed.experiment._workloads.data import (
     pretrained,
     reading,
     tables,
+    timeline,
 )
 from jfed.experiment._workloads.data.encoding import Prior
 from jfed.experiment._workloads.data.record import Data
@@ -55,7 +57,7 @@ reserve_devices = batches.reserve_devices  # for callers outside this package, w
 OPTIONS += (*parties.OPTIONS, "server_data")
 """The options that may decide a workload."""
 
-OF_READING = ("split", "time", "window", "horizon", "public_data", "data_name")
+OF_READING = ("split", "time", "window", "horizon", "online", "history", "public_data", "data_name")
 """The options of a call that a setting may have for its own data, besides those of the reader."""
 
 
@@ -324,6 +326,12 @@ class Workloads:
         if not isinstance(request.options["train"], Workload):
             has_test_sites = self.data.has_test_sites and request.options["test"] is self.data.test
             workload = dataclasses.replace(workload, encoding=meaning, has_test_sites=has_test_sites)
+        if request.data.timeline is not None:
+            return online.workload(workload, request)
+        if timeline.length_in(self._call) is not None:
+            raise ValueError("compare(online=...): it does not apply to a corpus or a deployed study. Leave it out.")
+        if request.values.get("remember") is not None:
+            raise ValueError("compare(remember=...): it counts the periods of online learning. Give online too.")
         workload = wrapping.in_scenario(workload, request)
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)

@@ -63,6 +63,11 @@ class Clients:
         return False
 
     @property
+    def are_streams(self) -> bool:
+        """Whether examples arrive over time, so that a run sees and tests on views of its population."""
+        return False
+
+    @property
     def validate(self) -> bool:
         """Whether each seed has validation data, which choose the round."""
         return False
@@ -107,6 +112,10 @@ class Clients:
             population, validation = dataclasses.replace(self, pooled=False).for_tuning()
             return algorithms.pooled(population), validation
         return self._without_validation(self.of_seed(0)[0], 0)
+
+    def at_start(self, population: Population) -> Population:
+        """The rows of a seed's clients that are there when a run begins."""
+        return population
 
     def first_examples(self) -> Tree:
         """The training examples of seed 0, before any are held out."""

@@ -142,10 +142,12 @@ def of_metrics(
         if tested == "peers":
             each = with_root(of_peers(state, examples_of(examples), len(population.size)))
             return jax.tree.map(jnp.mean, each) | of_global("averaged_")
+        if tested == "global" and who.are_streams:  # whose views have all rows as their examples
+            return with_root(of_clients(state, examples, population, pooled=True))
         if tested == "global" or not has_clients:  # validation examples may have no clients
             return of_global()
         results = with_root(of_clients(state, examples, population, pooled=True))
-        return results | (of_global("global_") if declared.global_model else {})
+        return results | (of_global("global_") if declared.global_model and not who.are_streams else {})
 
     def of_newcomers(state: Tree, examples: Tree, population: Population, rows: Newcomers | None) -> Means:
         params = model_of(state, population)

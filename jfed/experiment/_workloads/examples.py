@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Self
 
 import jax
 import numpy as np
@@ -44,7 +44,7 @@ class Examples(Workload):
             statistics["targets"] = blueprints.target_moments(np.asarray(examples_of(population)["y"]))
         return statistics
 
-    def with_blueprint(self, fields: Values) -> "Examples":
+    def with_blueprint(self, fields: Values) -> Self:
         """The workload with model, loss and metrics for these fields."""
         return dataclasses.replace(self, **_with_model(self.request, self.blueprint._replace(**fields), self.task))
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
+from jfed.data._parts import rows_of
 from jfed.experiment._workloads.clients import Clients, checksums, examples_of
 
 
@@ -26,7 +27,7 @@ class Run(NamedTuple):
 def holds_out(clients: Clients, *, tunes: bool) -> bool:
     """Whether a run is tested or validated on some of the examples of `clients.train`."""
     validates = isinstance(clients.validation, float) and (tunes or clients.validate)
-    return validates or isinstance(clients.test, float) or clients.have_newcomers
+    return validates or isinstance(clients.test, float) or clients.have_newcomers or clients.are_streams
 
 
 def train_of(clients: Clients, run: Run) -> Any:
@@ -40,6 +41,8 @@ def train_of(clients: Clients, run: Run) -> Any:
 @functools.lru_cache(maxsize=1)  # a cell is made many times for one run
 def _trained_on(clients: Clients, run: Run) -> Any:
     population = run.examples(clients)[0]
+    if clients.are_streams:  # a view would hold the later examples too
+        population = rows_of(clients.at_start(population)).part()
     if isinstance(clients.train, Population):
         return population
     if callable(clients.train):

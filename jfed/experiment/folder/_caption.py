@@ -46,6 +46,8 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Held out from training: {held_out}.]",
     "[Tasks: {tasks}.][ Examples of earlier tasks that a client may keep: {replay}.]",
     "[The stages are training, unlearning of {forget}, and recovery.]",
+    "[Online learning with a round for each period of {online}.][ Clients train on {remembered}.]",
+    "[The first {history} periods are there from the start, and as many rounds train on them without a test.]",
     "[Rounds of each stage: {stage_rounds}.]",
     "[Simulated time of a client's round: {clock}.]",
     "[Clients are sampled by {sampler}.][ They are selected by {selection}.]",

@@ -26,7 +26,9 @@ def arguments(options: Values) -> Values:
     defaults = {name: OPTIONS[name].default for name in ("data", "model", "rounds")}
     if "problem" in {*options, *(options.get("settings") or {})} - _taken(options):
         defaults["data"] = None
-    options = defaults | ({"rounds": None} if "protocol" in options else {}) | options
+    if "protocol" in options or "online" in {*options, *(options.get("settings") or {})}:
+        defaults["rounds"] = None
+    options = defaults | options
     taken, found = _taken(options), {}
     given_settings = options.get("settings") or {}
     settings = _values(given_settings)

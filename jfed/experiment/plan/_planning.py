@@ -79,15 +79,20 @@ def planned(design: Design, options: Values, workloads: Workloads) -> tuple[Desi
     """
     if design.shared["rounds"] is None:
         of_protocol = {} if workloads.protocol is None else workloads.protocol.values
-        design = design._replace(
-            shared=design.shared | {"rounds": of_protocol.get("rounds", OPTIONS["rounds"].default)}
-        )
+        rounds = _periods(design, workloads) or of_protocol.get("rounds", OPTIONS["rounds"].default)
+        design = design._replace(shared=design.shared | {"rounds": rounds})
     design = _handed_on.resolved(_with_variants(design, workloads), workloads)
     cells = _cells.cells(design, workloads)
     if any(cell.following for cell in cells) and (longer := _local_only.added(design, cells)) is not None:
         design, cells = longer, _cells.cells(longer, workloads)
     _routing.report_collisions(design, cells, reader_options(*design.sources(options["train"])))
     return design, cells
+
+
+def _periods(design: Design, workloads: Workloads) -> int:
+    """The most periods of online learning in any setting; 0 without it."""
+    timelines = [_cells.with_data(design, workloads, label)[0].data.timeline for label in design.settings]
+    return max((timeline.periods for timeline in timelines if timeline is not None), default=0)
 
 
 def _with_variants(design: Design, workloads: Workloads) -> Design:

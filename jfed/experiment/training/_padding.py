@@ -46,7 +46,7 @@ class Room:
         """Pads a result of `Clients.of_seed`, as far as seeds may differ."""
         cell, clients = self._cell, self._cell.clients
         is_by_jfed = _by_name.is_of_jfed(cell.method) and not cell.given & {"work", "sampler"}
-        if not is_by_jfed or cell.workload.stages is not None or clients.have_one_partition:
+        if not is_by_jfed or cell.workload.stages is not None or clients.have_one_partition or clients.are_streams:
             return Padded(population, population, test)
         may_differ = callable(clients.train) or (
             not isinstance(clients.train, Population) and length(population.examples) != length(clients.train)

@@ -46,7 +46,15 @@ def with_rules_of_test(whole: "Data") -> "Data":
         raise ValueError(
             "compare(public_data='test'): the windows of a series hold the same rows. Give public_data=FILE."
         )
-    rules, kept, filled = _rules_of(test_x, whole.rules)
+    return with_rules_of(whole, test_x)
+
+
+def with_rules_of(whole: "Data", rows: np.ndarray) -> "Data":
+    """A table as if it had been read with the rules of some of its rows alone, [E, F]."""
+    from jfed.data.table import feature_names
+
+    assert whole.rules is not None
+    rules, kept, filled = _rules_of(rows, whole.rules)
 
     def changed(part: Tree) -> Tree:
         x = np.array(examples_of(part)["x"])
@@ -55,7 +63,9 @@ def with_rules_of_test(whole: "Data") -> "Data":
         examples = {**examples_of(part), "x": x[:, kept]}
         return part._replace(examples=examples) if isinstance(part, Population) else examples
 
-    return whole._replace(train=changed(whole.train), test=changed(whole.test), rules=rules)
+    names = [feature for column in rules.parties["x"] for feature in feature_names(rules, column)]
+    test = None if whole.test is None else changed(whole.test)
+    return whole._replace(train=changed(whole.train), test=test, rules=rules, feature_names=names)
 
 
 def _rules_of(x: np.ndarray, rules: "Rules") -> tuple["Rules", list[int], dict[int, tuple[int, float]]]:

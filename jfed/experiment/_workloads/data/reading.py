@@ -27,6 +27,7 @@ from jfed.experiment._workloads.data import (
     public,
     pytorch,
     tables,
+    timeline,
 )
 from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment._workloads.data.record import Data
@@ -159,13 +160,15 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     in_time = {name: options[name] for name in options.keys() & {"split", "window", "horizon"}}
     time, usual_task, has_name_of_kit = options.get("time"), None, False
     if time is not None:
-        if not {*of_reader("table")} <= {*_own_options(train)}:
+        if not ({*of_reader("table")} <= {*_own_options(train)} or frames.is_frame(train)):
             raise ValueError(
                 f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
             )
         in_time.setdefault("split", "time")
     prior = options.get("prior", Prior())
-    kept, are_series = prior.kept, "window" in in_time
+    kept, are_series, period = prior.kept, "window" in in_time, timeline.length_in(options)
+    of_online = options | {"test": test, "prior": prior}
+    of_tables: Values = {"kept": kept.rules, "are_series": are_series, "period": period}
     is_own, partition = _is_own(train), partitions.given(options.get("partition"))
     if is_own:
         name = name or _spelling.after_files(train)
@@ -195,7 +198,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         train, test = tables.of_parties(train, test, own, kept.rules, pools_test=prior.pools_test), None
     if frames.is_frame(train) or (isinstance(train, Mapping) and tables.are_several(train)):
         own = {name: options[name] for name in options.keys() & {*reader_options(train)} - {"download"}}
-        train, test, of_public = tables.read(train, test, own, time, like, kept=kept.rules, are_series=are_series)
+        train, test, of_public = tables.read(train, test, own, time, like, **of_tables)
     if isinstance(train, str | os.PathLike):
         options = {name: x for name, x in options.items() if name in (*reader_options(train), "validation")}
         download = options.pop("download", False)
@@ -207,9 +210,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
             elif libsvm.is_file(path, options):
                 train = libsvm.read(path, options | {"time": time})
             elif _is_table(path) and all(options.get(name) is None for name in _OF_IMAGES_ONLY):
-                train, test, of_public = tables.read(
-                    path, test, options, time, like, kept=kept.rules, are_series=are_series
-                )
+                train, test, of_public = tables.read(path, test, options, time, like, **of_tables)
             else:
                 train, test = images.read(path, test, options)
         else:
@@ -259,8 +260,10 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
             "compare(partition): `time` sorts the rows that it numbers. Name the clients by client=COLUMN."
         )
     whole = whole if partition is None else partitions.applied(whole, partition)
-    if in_time and time is None:
+    if (in_time or period is not None) and time is None:
         messages.note("The rows are taken to be in the order of time. For a table, `time` names a column to sort by.")
+    if period is not None:
+        return timeline.online(whole, period, of_online)
     if is_whole:
         return whole._replace(test=None)
     whole = held_out.by_time(whole, **in_time)

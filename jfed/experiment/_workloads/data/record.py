@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from jfed.availability._timeline import Timeline
 from jfed.core import Population
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.text.windows import Text
@@ -46,6 +47,7 @@ class Data(NamedTuple):
     has_test_sites: bool = False  # whether `test` is by the clients that a second table names
     holder: str | None = None  # that of them with the labels
     declared_classes: Sequence[str] = ()  # by a table, a library or a kept model; each has a logit, even without rows
+    timeline: Timeline | None = None  # of online learning
 
     @property
     def are_as_given(self) -> bool:
@@ -57,6 +59,7 @@ class Data(NamedTuple):
         """The values that differ from the defaults for such data."""
         if self.kind in ("arrays", "images", "texts", "corpus"):
             return {}
+        scaling = {"standardise": self.timeline is None or self.timeline.history > 0}
         if isinstance(self.train, Population):
-            return {"standardise": True}
-        return {"standardise": True, "num_clients": min(100, max(2, len(self.train["y"]) // _ROWS_OF_A_CLIENT))}
+            return scaling
+        return scaling | {"num_clients": min(100, max(2, len(self.train["y"]) // _ROWS_OF_A_CLIENT))}

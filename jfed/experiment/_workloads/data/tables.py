@@ -15,7 +15,7 @@ from jfed.core import Population, Tree
 from jfed.data import _classes
 from jfed.data._tables import _cells, _site_files, _spellings
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads.data import alignment, frames, labels
+from jfed.experiment._workloads.data import alignment, frames, labels, timeline
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.options import OPTIONS, of_reader
 
@@ -43,11 +43,12 @@ def read(
     *,
     kept: "Rules | None",
     are_series: bool = False,
+    period: timeline.Length | None = None,
 ) -> tuple["Table", Any, Any]:
     """Reads a file, a frame or a file for each site, in the order of a column `time`; and a `test` that is such.
 
     The rules come from the file `like` if there is one, whose examples are the third result. The features are those of
-    `kept`, the rules of a model to start from.
+    `kept`, the rules of a model to start from. With the length of a `period`, the rows have the period of their time.
     """
     from jfed.data._tables import _sites
 
@@ -74,11 +75,15 @@ def read(
     of_file = form_in(own)
 
     def in_order(file: Any, table: "Table") -> "Table":
-        from jfed.data._tables._times import order_of
+        from jfed.data._tables._times import times_of
 
         if time is None:
             return table
-        order = order_of(file, str(time), table.owner, are_series=are_series, **of_file)
+        times = times_of(file, str(time), table.owner, are_series=are_series, **of_file)
+        if period is not None:
+            timeline.check_times(period, times, str(time))
+            table = table._replace(examples=table.examples | {timeline.TIME: times.values})
+        order = times.order
         examples, owner = jax.tree.map(lambda x: x[order], (table.examples, table.owner))
         return table._replace(examples=examples, owner=owner)
 
@@ -102,6 +107,8 @@ def read(
     if first is not None and not isinstance(source, dict):
         _note_unread(source, table, own)
     table = alignment.recoded(alignment.OF_START, table, kept)
+    if period is not None and time is not None:
+        table = timeline.with_periods(table, period)
     if _is_file(test) or frames.is_frame(test):
         test = by_rules(test, _with_kept_classes(table, kept))
         test = test if are_series else alignment.with_any_column("compare(test)", test)
