@@ -1,6 +1,7 @@
 """Online learning tests on each example before it trains on it, and nothing depends on examples that are to come."""
 
 import functools
+import warnings
 
 import jax.numpy as jnp
 import numpy as np
@@ -172,6 +173,14 @@ def test_rows_without_a_label_do_not_count(tmp_path):
     constant = models.from_pair(LINEAR.init, lambda p, x: jnp.array([[1.0, 0.0]]) + 0 * LINEAR.apply(p, x)[:, None])
     result = compared(["fedavg"], tmp_path, FRAME.assign(y=labels), constant)
     assert result["fedavg"]["accuracy"][0, -1] == pytest.approx(np.mean(labels[(DAY >= 2) & (labels >= 0)] == 0))
+
+
+@pytest.mark.slow
+def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_scores(tmp_path):
+    with warnings.catch_warnings(action="ignore", category=messages.DoubtfulTraining):  # three clients are few
+        result = compared(["fedavg"], tmp_path, privacy="central:8", public_data=FRAME[:20], every=6)
+    assert result["fedavg"]["epsilon"][0, -1] == pytest.approx(8, rel=0.02)
+    assert "the scores on arriving examples" in result.plans[0].facts["uncovered"]
 
 
 @pytest.mark.parametrize(

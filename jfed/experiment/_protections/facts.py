@@ -76,6 +76,7 @@ def _budget(cell: Cell, declaration: _declaration.Declaration) -> Facts:
     uncovered += ["the names of columns and the set of classes, which count as public"]
     uncovered += ["anyone who knows the seed"] * ("secret" not in cell.probes and cell.workload.sites is None)
     uncovered += ["the scores that sites report"] * (cell.workload.sites is not None)
+    uncovered += ["the scores on arriving examples"] * cell.clients.are_streams
     uncovered += ["what the server sees"] * (budget.kind == "central")
     uncovered += ["attackers"] * (cell.threat is not None and "attack" in cell.threat.names)
     if getattr(mechanism.sampler, "capacity", None) is None:

@@ -20,6 +20,7 @@ from jfed._training import _influence, _optimizer
 from jfed._training._declaration import Declaration
 from jfed.algorithms._round.round import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.experiment._workloads.online import Tally
 from jfed.run.rounds import sampled_round
 
 LEAK = "its model or its server reads the clients' data other than through the noise"
@@ -90,7 +91,7 @@ def traced(
     def one_round(state: Tree, examples: Tree, rows: Tree, key: jax.Array, t: jax.Array) -> Any:
         clients = Population(examples, *rows)
         state, _ = sampled_round(algorithm, sampler, state, clients, key, t)
-        shared = jax.tree.map(_without_clients, state, is_leaf=lambda node: isinstance(node, FederatedState))
+        shared = jax.tree.map(_without_clients, state, is_leaf=lambda node: isinstance(node, FederatedState | Tally))
         return state, (published(state, clients), _optimizer.nodes(shared, FederatedState)), shared
 
     with _influence.labelling():
@@ -120,4 +121,6 @@ def doubt_of_wrapper(flows: Flows, declaration: Declaration) -> str:
 
 
 def _without_clients(node: Any) -> Any:
+    if isinstance(node, Tally):  # results of tests, which no guarantee covers and no method reads
+        return ()
     return node._replace(uplink=(), memory=()) if isinstance(node, FederatedState) else node
