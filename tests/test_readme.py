@@ -120,8 +120,8 @@ def test_the_tuned_comparison_of_the_manual_passes_all_checks_before_training(tm
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", manual.REHEARSED)
 def test_the_further_methods_of_the_guide_train_on_accelerators(machine, tmp_path):
-    """Commands of the page run `ours` and `fedtgp`, and pytorch/test_manual_code.py runs `turbosvm`."""
-    code = [block for block in manual.blocks(HOUSE / "docs" / "write_a_method.md") if "torch" not in block]
+    """Commands of the manual run `ours` and `fedtgp`, and pytorch/test_manual_code.py runs `turbosvm`."""
+    code = [block for block in manual.blocks(HOUSE / "docs" / "papers.md") if "torch" not in block]
     options = "'mlp:8', 'heart', rounds=2, seeds=1, clock='lognormal:1,1'"
     code += ["from jfed import run", f"print(run.compare([semi_synchronous, fedau], {options}))"]
     assert "fedau" in manual.printed("\n".join(code), tmp_path, machine)
@@ -287,7 +287,7 @@ def test_no_other_page_has_code_that_is_not_run():
         *("evaluation.md", "settings.md", "optimisation.md", "graphs.md", "files.md"),
         *("cpu.md", "data.md", "compression.md", "decentralised.md", "mesh.md"),  # these run in test_guides.py
         *("images.md", "attacks.md", "texts.md", "vertical.md"),
-        *("write_a_method.md", "at_the_client.md", "compiled_methods.md"),  # these run in algorithms/
+        *("write_a_method.md", "papers.md", "at_the_client.md", "compiled_methods.md"),  # these run in algorithms/
     }
 
 

@@ -15,6 +15,10 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     reads     finds which results of a program read which inputs
 
 So a public function whose roots may meet 0, or whose loops have a traced length, needs only `calling`.
+
+The backward pass trains each client once more, from at most 16 copies of its training state, so it repeats what a loss
+prints by `jax.debug.print`. A model with running statistics has its true derivative only within `run.evaluate`, in a
+function that has called a federated or gossip round, and at the arrays that `method.params` or `local.train` returned.
 """
 
 from jfed._reverse.call import call, calling

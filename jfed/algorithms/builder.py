@@ -83,6 +83,14 @@ def build(
     In a secure sum, `largest` must exceed the weights and the weighted values of a `Share`. With `local.full_batch`,
     `after_step` runs once a pass and sees its last chunk.
 
+    The memory of an absent client does not change. To start each client differently, keep a flag in its memory, and
+    draw from `client.key` in its first round. In a deployment, `down` runs at the server, the memory stays at the node,
+    and whole arrays travel, although the entries of a `Share` without weight do not count as bytes.
+
+    `server=` is refused beside an `update`, `keep_optimizer` beside `client.train`, and a compressed downlink if `down`
+    does not send the global model. Running statistics are refused beside an `update` if clients train two models and
+    their message has no `Share`.
+
     Args:
       work: the local training, such as `local.sgd(...)`.
       model: the model of the work's loss, if a function reads features or logits.

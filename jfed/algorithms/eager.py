@@ -54,7 +54,12 @@ def eager(
     A class, or a function that returns an object, is called in the same way in each round, and the object then gets
     the attributes that it had after its last round. Its method `fit` takes these arguments and returns these results.
     An object of PFLlib has `set_parameters(net)`, `train()` and the attribute `model` instead. Flower's `NumPyClient`
-    gets the context as its `config`, counts by the number of examples that it returns, and keeps no attributes.
+    gets the context as its `config`, counts by the number of examples that it returns, and keeps no attributes; in a
+    private or secure sum that number is not used. Before a test, an object of PFLlib gets `set_parameters` too.
+
+    Attributes from other libraries than PyTorch and scikit-learn, such as a logger, are not restored, and a warning
+    says if training changes one. An object should keep its data set itself, and not a copy or its length, so that it
+    follows the examples of a stage or a test. An attack changes neither a client's further arrays nor its state.
 
     Args:
       client: the function or the class.

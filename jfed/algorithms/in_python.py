@@ -105,6 +105,18 @@ def in_python(
     count a client's steps; the other clocks draw its time anew for each exchange, whatever its steps. Copying the state
     for a round costs nothing for JAX's arrays.
 
+    Running statistics are part of a model, so the round decides what becomes of them. They lie in `statistics.Running`
+    nodes, which `tree.trained(params)` leaves out. An `aggregator` takes no `Share`, and of a `Share` only the entries
+    with a weight count as bytes. Load data for the server in your own function, or give them to `compare` by keyword.
+
+    Each call of the server compiles once for each shape of what it sends, and once more for a single client. With
+    `models.one_of`, only clients of the same member train in parallel. An exchange whose replies would take more than
+    half of the host's memory is refused. In the first three rounds, a warning says if the round keeps a value outside
+    `state`, since a resumed run would differ.
+
+    If you set up DP-SGD or `privacy.local_gaussian` yourself, count every training of a client for epsilon;
+    `reply.loss` then has no noise. Under DP-SGD, the functions of `ask_clients` cannot read examples.
+
     Args:
       round: `(params, state, server) -> (params, state)`, where `server` is a `PythonServer`. It gets its own copies of
         the global model, as arrays of numpy, and of the state. A third result `{name: number}` is the round's metric

@@ -112,6 +112,10 @@ def compare(
 
     If `train` is a function of the seed, the examples of seed 0 decide the classes.
 
+    A method that names `uplink`, `downlink`, `compressor`, `aggregator` or `server` gets a string such as "quantize:4"
+    as it is or, if the call then fails, the object that the string names. `standardise`, `precision` and `remat` wrap
+    the model, so they are refused beside a `loss` of your own, and are varied by `settings` and not by `tune`.
+
     Rounds reuse the memory of a state of 64 MB or more. With an `evaluate` of your own, which may keep states, they
     reuse only that of a state of more than a quarter of the memory.
 

@@ -2,6 +2,10 @@
 
 Each was read from the code that its `source` names. `run.compare(..., protocol="pfllib")` follows one, and
 `jfed list protocols` shows them all.
+
+A method that has its own local training, or its own argument such as `clip`, trains without that part of the recipe,
+and `compare` prints a note. If personal models are tested on clients' own examples, a protocol adds the row
+`local_only`, unless a shared `uplink`, `aggregator`, `summed_as` or `server` excludes it.
 """
 
 import dataclasses

@@ -44,10 +44,14 @@ def from_torch(
     with an `autograd.Function` before the first parameter, and a wrong gradient in `eval()` mode. The gradient by a
     complex parameter is refused in the same way, since JAX's is the conjugate of PyTorch's.
 
+    A module is also refused if it calls `torch.autograd.grad` in `forward`, changes weights in `train()` or `eval()`,
+    has two parameters that share their memory, or has a buffer that changes its shape or dtype.
+
     The grouped experts of transformers become `jax.lax.ragged_dot`. Clients that train side by side compute them one
     after another, and `mixed_precision` leaves them in the module's dtype. A Python loop over the chosen experts
     depends on data and is refused, as is PhiMoE for its `autograd.Function`. With `labels` among the inputs,
-    `output="loss"` is transformers' own sum of the loss and the router's, one number for the batch.
+    `output="loss"` is transformers' own sum of the loss and the router's, one number for the batch. In a federated
+    round the router's loss also counts the example that pads a short batch, with a warning.
 
     Args:
       module: a `torch.nn.Module`, which is copied; or its class, or a function without arguments that makes it, which

@@ -71,10 +71,10 @@ def names_of(commands):
 
 
 def rehearsed(commands):
-    """Cases `(page, line, machine)`: all commands on the CPU, and those of the first pages on rehearsed machines."""
+    """Cases `(page, line, machine)`: all commands on the CPU, and the first pages' and FedTGP's on rehearsed ones."""
     cases = []
     for (page, line), name in zip(commands, names_of(commands), strict=True):
-        machines = REHEARSED if page in (HOUSE / "README.md", *FIRST_PAGES) else []
+        machines = REHEARSED if page in (HOUSE / "README.md", *FIRST_PAGES) or "mine.py:fedtgp" in line else []
         cases.append(pytest.param(page, line, "cpu", id=name))
         cases += [pytest.param(page, line, machine, id=f"{name}-{machine}") for machine in machines]
     return cases

@@ -87,7 +87,7 @@ def test_the_module_of_the_manual_learns_in_a_pipeline(machine, tmp_path):
 def test_the_ten_lines_and_pytorch_at_the_server_train_on_accelerators(machine, tmp_path):
     net, *_, ten_lines = code_of("your_model")
     datasets = "[torch.utils.data.TensorDataset(torch.rand(10, 1, 28, 28), torch.arange(10))] * 10"
-    first, *others = manual.blocks(manual.DOCS / "write_a_method.md")
+    first, *others = manual.blocks(manual.DOCS / "papers.md")
     turbosvm = next(block for block in others if "def turbosvm(" in block)
     small = "lambda: nn.Sequential(collections.OrderedDict(head=nn.Linear(32, 2)))"
     comparing = f"print(run.compare([turbosvm], {small}, 'heart', rounds=2, seeds=1))"

@@ -88,7 +88,11 @@ class Forward:
 
     @property
     def indices(self) -> jax.Array:
-        """The places of its examples among those of the client, [B] int32 from 0; a padding row repeats a real one."""
+        """The places of its examples among those of the client, [B] int32 from 0; a padding row repeats a real one.
+
+        A memory with a row for each example needs the rows of the largest client: JAX does not report an index beyond
+        an array.
+        """
         if self._indices is None:
             raise _indices.Needed
         return self._indices
@@ -112,7 +116,11 @@ class Forward:
 
     @functools.cached_property
     def layers(self) -> models.Layers:
-        """The inner layers by name, each with its `input` and `output`, as in `batch.layers["layer1.0"].output`."""
+        """The inner layers by name, each with its `input` and `output`, as in `batch.layers["layer1.0"].output`.
+
+        They are those of the layer's last call; "relu#0" names the first. They are differentiable, and have the dropout
+        of `logits`. PyTorch's tensors keep their layout, unless the model has `channels_last`.
+        """
         if self._changed is not None:
             return self._changed
         self._setting.with_layers |= "_pass" in vars(self)
@@ -215,7 +223,7 @@ class Forward:
 
         Args:
           params: those of the model.
-          examples: leaves [B, ...], in place of its own.
+          examples: leaves [B, ...], in place of its own. Images from files are uint8, so divide a float view by 255.
           real: [B] bool, in place of its own; batch statistics need it for another number of examples.
 
         Returns:

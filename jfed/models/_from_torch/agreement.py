@@ -5,7 +5,8 @@ rounding on the module's own results, and shows again with other parameters. Wha
 
 The check perturbs the parameters, replaces an example of zeros by random inputs, and cuts a large example to two rows.
 Both sides get the same dropout masks; a mode whose draws PyTorch records as others is not compared. For a model as
-large as ResNet-18, gradients in `eval()` mode are compared only if one differs in training.
+large as ResNet-18, gradients in `eval()` mode are compared only if one differs in training, and those of its large
+weights never. In half precision the check finds only large differences.
 
 The recorded operations run in PyTorch, which needs no compilation. JAX computes those of `operations=`, and those of
 complex numbers or of integers beyond 32 bits; jfed's tests cover the others.
