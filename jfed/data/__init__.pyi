@@ -38,6 +38,7 @@ from jfed.data.population import split as split
 from jfed.data.pytorch import from_torch as from_torch
 from jfed.data.readers import from_hugging_face as from_hugging_face
 from jfed.data.readers import read_idx as read_idx
+from jfed.data.series import flights as flights
 from jfed.data.series import in_stages as in_stages
 from jfed.data.series import split_by_time as split_by_time
 from jfed.data.series import windows as windows
@@ -79,9 +80,9 @@ parts: Any
 __all__ = [
     "Codec", "HEART_FEATURES", "Images", "Source", "SparseTable", "Table", "Texts", "Tokenizer", "Words", "adult",
     "align", "augment", "by_owner", "changes", "check", "check_labels", "cifar10", "cifar100", "client", "downscale",
-    "emnist", "fashion_mnist", "fashion_small", "femnist", "few_of_each", "from_clients", "from_hugging_face",
-    "from_loader", "from_torch", "heart", "image_codec", "in_stages", "libsvm", "memory_mapped", "mnist",
-    "mnist_by_writer", "mnist_writers", "of_own_classes", "on_host", "owner", "partition", "population",
+    "emnist", "fashion_mnist", "fashion_small", "femnist", "few_of_each", "flights", "from_clients",
+    "from_hugging_face", "from_loader", "from_torch", "heart", "image_codec", "in_stages", "libsvm", "memory_mapped",
+    "mnist", "mnist_by_writer", "mnist_writers", "of_own_classes", "on_host", "owner", "partition", "population",
     "quadratic_loss", "quadratics", "read_cifar", "read_h5", "read_idx", "read_images", "read_leaf", "read_libsvm",
     "read_pfllib", "read_sqlite", "read_table", "read_texts", "read_words", "rotated_mnist", "save_memory_mapped",
     "shakespeare", "shakespeare_words", "shift", "skew", "speeches", "split", "split_by_time", "svhn", "synthetic",

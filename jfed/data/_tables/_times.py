@@ -68,7 +68,7 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
         _check_steps(cells, column, times, owner)
     if plain is None:
         return Times(times, "dates")
-    has_their_order = np.array_equal(*(np.unique(x, return_inverse=True)[1] for x in (plain, times)))
+    has_their_order = np.array_equal(np.argsort(plain, kind="stable"), np.argsort(times, kind="stable"))
     return Times(plain, "numbers") if has_their_order else Times(times, "order")
 
 

@@ -95,21 +95,21 @@ class Tally(NamedTuple):
     """A running mean of each metric over tested examples."""
 
     mean: Means
-    count: Means  # int32; a metric such as the AUC is not defined in every period
+    tested: Means  # int32; a metric such as the AUC is not defined in every period
 
     def add(self, means: Means, examples: jax.Array) -> "Tally":
         """Adds the means of a period. A loss that is NaN counts, since it shows that the run has diverged."""
         mean, count = {}, {}
         for name, before in self.mean.items():
             added = examples if name == "loss" else jnp.where(jnp.isnan(means[name]), 0, examples)
-            count[name] = self.count[name] + added
+            count[name] = self.tested[name] + added
             share = added / jnp.maximum(count[name], 1)
             mean[name] = jnp.where(added > 0, before + share * (means[name] - before), before).astype(before.dtype)
         return Tally(mean, count)
 
     def means(self) -> Means:
         """NaN for a metric without an example."""
-        return with_root({name: jnp.where(self.count[name] > 0, x, jnp.nan) for name, x in self.mean.items()})
+        return with_root({name: jnp.where(self.tested[name] > 0, x, jnp.nan) for name, x in self.mean.items()})
 
 
 class Tested(NamedTuple):

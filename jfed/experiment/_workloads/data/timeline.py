@@ -5,7 +5,6 @@ Periods count from 0. The first `history` of them are there when a run begins, a
 Notation: E rows.
 """
 
-import numbers
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -140,7 +139,7 @@ def _in_stored_order(train: Tree, length: Length) -> Tree:
 
 def _checked_history(given: Any, periods: np.ndarray) -> int:
     history, count = OPTIONS["history"].default if given is None else given, int(periods.max()) + 1
-    if isinstance(history, bool) or not isinstance(history, numbers.Integral) or history < 0:
+    if not _validate.is_whole(history, 0):
         raise ValueError(f"compare(history={_validate.shown(history)}): it counts periods. Give 0 or a higher number.")
     if history >= count:
         raise ValueError(
