@@ -88,6 +88,11 @@ def sent_nbytes(message: Tree) -> jax.Array:
     Values, their codes and their positions count as in a sparsifier of the same fixed fraction. Scales, and all that a
     later rotation or sketch has mixed, count in full. For other messages this is `nbytes`.
 
+    The traffic of a federated round is counted in this way. Gossip, all-reduces, secure sums and the changes that a
+    client has missed count all slots. A later compressor sees empty slots as zeros, which lower the mean magnitude of
+    `scaled_sign`. `collectives.compressed.ring` and `two_shot` refuse a schedule; give it as the `uplink` beside an
+    exact all-reduce. In your own loop, pass `round=` to a schedule, or let `seeded` count the steps.
+
     >>> from jfed import compress
     >>> largest = compress.top_k(0.125, max_fraction=0.5)
     >>> message, _ = largest.update(jnp.arange(16.0), largest.init(jnp.zeros(16)))

@@ -72,7 +72,9 @@ def decode(message: Tree) -> Tree:
     """Decompresses a message to the tree of arrays that it represents; leaves that are not `Encoded` stay unchanged.
 
     Derivatives pass straight through rounding, if a message is decoded in the function that has made it. If it has
-    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused.
+    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused. Messages of bfloat16 and of
+    `natural` hold no float by which jfed could always notice that. Their derivative may be 0 without an error after
+    `vmap` or `tree.map`, or if a `jit` returns them with error feedback.
 
     >>> from jfed import compress
     >>> halves = compress.top_k(0.5)
@@ -119,6 +121,14 @@ def decoded() -> optax.GradientTransformation:
     nothing if a compiled step decodes their message and no block is cut by a shard. Other compressors may gather the
     array, and a message that leaves the step is whole on each device. jfed sees a mesh in the arrays or in
     `jax.set_mesh`, but not in `in_shardings` alone.
+
+    Beside other optax transforms:
+      * `optax.apply_if_finite` around a compressor, and `optax.masked` around `over_tree`, need `decoded()` inside.
+      * After a compressor, a mask must be a tree of bools. A function would get the message's arrays, and is refused.
+      * A transform of your own gets the message as it is. Call `decode` in it if it needs the values.
+      * If your own function calls several compressors, or you compile each `update` by itself, give each its own key.
+      * An aggregator must combine every leaf, so take `optax.partition` with a rule for each group, not `optax.masked`.
+        Transforms before the rule see the stack of all clients as one array; for one on each client, take `uplink=`.
 
     >>> from jfed import compress
     >>> signs = optax.chain(compress.scaled_sign(), decoded(), optax.sgd(1.0))

@@ -94,6 +94,14 @@ def read_table(
     or 1.0 for True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like`
     takes too.
 
+    A comparison matches its test and validation sets, and the data of `start_from`, by name in the same way. Such a set
+    may also be `{"x": frame, "y": series}`, where a frame with words or missing values is read as a table, and one of
+    numbers as an array. If a frame as "x", or the data of `start_from`, have the same number of columns but some other
+    names, these keep their places, with a warning. A new class is an error, but under `start_from` it takes the logit
+    of a class that the data lack. A resumed comparison keeps the numbers of its classes, and its encoding. Classes keep
+    the order of polars' `Enum` too. In a Parquet file, a `ClassLabel` column other than the label is read as numbers,
+    unless `words` names it.
+
     Quotation marks enclose cells, unless a row of a TSV file shows that they are ordinary characters, as in GLUE. A
     quoted cell that spans several lines is ambiguous if each line also looks like a whole row. It is read as one cell
     in a CSV file and as several rows in a TSV file, with a warning until you give `quoted`. Without `sheet`, the first

@@ -54,8 +54,8 @@ def central_dp(
     Args:
       epsilon: of the whole run.
       delta: of the guarantee.
-      clip: the norm of a client's whole message, at most. By default it follows the clients' norms privately, but stays
-        so low that the model bears the noise of the whole run. The first round then trains no model.
+      clip: the norm of a client's whole message, at most. By default it follows the clients' norms privately, up to the
+        bound above. The first round then trains no model.
       sampling: whether to claim amplification by Poisson sampling where it is proven: for clients without state that
         the server samples. Otherwise each client takes part only every so many rounds, and the noise is DP-FTRL's.
       bands: the rounds whose noise DP-FTRL correlates; 1 makes it independent.
@@ -75,7 +75,8 @@ def distributed_dp(
 ) -> Budget:
     """User-level DP without a trusted server: clients add discrete Gaussian noise under secure aggregation.
 
-    The server knows who takes part, so no amplification by sampling is claimed.
+    The server knows who takes part, so no amplification by sampling is claimed. A number of the secure sum takes at
+    most 20 bits, except in the large runs that `discrete_gaussian` describes.
 
     Args:
       epsilon: of the whole run.
@@ -97,7 +98,7 @@ def local_dp(
     Args:
       epsilon: of the whole run.
       delta: of the guarantee.
-      clip: the norm of an update, at most. By default it is 0.3, or so low that the model bears the noise of the run.
+      clip: the norm of an update, at most. By default it is 0.3, or the bound of `central_dp` if that is lower.
       apart: a device is invited at most once in so many rounds, if devices have a condition for training.
 
     Returns:
