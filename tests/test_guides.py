@@ -130,8 +130,8 @@ class TestCompression:
             with pytest.raises(ValueError, match="no contraction"):
                 trace(compressor)
 
-    def test_the_compressed_ring_fits_its_line(self, page):
-        assert np.asarray(page.w).sum() == pytest.approx(1, abs=1e-3)
+    def test_a_loop_with_error_feedback_descends_as_one_without_compression(self, page):
+        np.testing.assert_allclose(page.w, 1 - 0.8**20, atol=1e-3)
 
     def test_ef21_learns(self, page):
         state, _ = page.trained(page.ef21, page.sampler, page.population)
