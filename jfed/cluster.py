@@ -9,7 +9,10 @@ and its experiments join by themselves under `srun` and `mpirun`, and elsewhere 
 Tasks of the command stay separate if their options differ, if they have `--job` or `--seed`, or if not all start within
 a minute. `JFED_CLUSTER=0` keeps them separate without that wait, and `--join-cluster` waits five minutes and then
 fails. The tasks of a node share out the GPUs in `CUDA_VISIBLE_DEVICES`. On one node the coordinator listens on
-127.0.0.1.
+127.0.0.1. Between nodes it has no password, so it needs a network that you trust.
+
+A Kubernetes Job needs `pip install "jax[k8s]"`, a service account that may read pods and jobs, and a headless Service
+named as the `subdomain` of its pods.
 
 If a process is lost, the next all-reduce fails within a fraction of a second. While processes wait without computing,
 JAX notices the loss by missed heartbeats after a hundred seconds. A script may call `jax.distributed.initialize` in

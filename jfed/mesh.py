@@ -7,7 +7,11 @@ A loss still runs on automatic or manual axes then, so it needs no `out_sharding
 arrays that were made under `jax.set_mesh`, keeps its explicit types, with which JAX refuses some methods.
 
 To train inside a `shard_map` of your own, make the method inside it: it then uses the axes that your `shard_map` has
-left. JAX 0.10 cannot lower many such nested programs, among them those of ZeRO and `on_mesh`.
+left. JAX 0.10 cannot lower many such nested programs, among them those of ZeRO and `on_mesh`. Inside your map,
+`on_mesh` takes only a `Layered` model. If the map leaves no axis free, call the method outside it, or under `jax.vmap`.
+
+Rounds take arrays that are split over an explicit axis. A client map or a mixer that you call yourself does not; call
+it under `jax.sharding.auto_axes`.
 """
 
 import collections

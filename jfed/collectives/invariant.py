@@ -17,6 +17,9 @@ def replicated(all_reduce: Callable[..., Tree]) -> Callable[..., Tree]:
 
     Nothing more is sent. The all-reduce must give all devices the same bits, as those of jfed do, also compressed.
 
+    Without `check_vma`, a compressed ring beside a second axis sends each leaf by itself, since no type tells
+    replicated arrays from split ones.
+
     >>> import jax, jax.numpy as jnp
     >>> from jfed import collectives, mesh
     >>> ring = replicated(collectives.ring_all_reduce)

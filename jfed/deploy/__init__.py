@@ -12,6 +12,20 @@ flower         nodes of Flower, a framework for deployments; needs `pip install 
 reads it at the server, so messages travel compressed and the client state stays at the node. The round's program is cut
 at this client map, so that the host talks to nodes between two programs. Under a secure sum the node also encodes and
 masks its message, and whatever declares noise gets the machine's own key.
+
+A node compares these with the server's on any versions and devices: shapes; the method and its hyperparameters; the
+arguments of jfed's local training, compressors, secure sums and models; the numbers of an optax optimizer; the clipping
+norm, and the noise multiplier for the node's size. The `fewest` of a secure sum may differ, since the stricter one
+holds. Columns and classes of `data.read_table` are compared with those of the examples given to `population`, or else
+among the nodes. A node of 0.7 only compares whether there is noise and a secure sum, and a newer server says so.
+
+On other transports than `listen`, a silent node costs the timeout twice, and is then asked after 4, 8, 16 and every 32
+rounds. The server holds one message of each node, and all requests if each node gets its own, as in SCAFFOLD.
+
+A round in Python may ask a node 64 times. Its variables that a node's functions read travel whole. They may be numbers,
+strings, the round's own functions, optax transforms, and arrays of 1,024 entries in all; send anything else as the
+context. Variables outside the round are a node's own: it compares their numbers and strings with the server's, and the
+round must not change them.
 """
 
 from jfed import _moved

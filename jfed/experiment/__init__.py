@@ -1,4 +1,46 @@
-"""Experiments: recorded runs, sweeps, comparisons of methods, and the command line of scripts."""
+"""Experiments: recorded runs, sweeps, comparisons of methods, and the command line of scripts.
+
+The rest of this text has the rules of `compare` for rare cases; the manual has the common ones.
+
+On accelerators, if a run is too small to fill a device, each seed takes the next free device. On a single device, up to
+eight such seeds share one `vmap`, unless the round has a debug print or callback, or `jfed check` has found a faster
+width. A `client_map` of your own turns both off. A seed resumes in the way that it began, but one that `reuse` has
+copied follows the choices of its new comparison, which may change its last bits.
+
+Strategies:
+
+* They draw their batches with replacement, but read each window of a corpus once in an epoch.
+* Predicted times count messages within a worker of several devices as if they crossed the link. After a run has resumed
+  on another mesh, its bytes and predicted times are those of the last mesh.
+* The DiLoCo family sums by a ring unless it is given an `all_reduce`, and computes BatchNorm on each worker. By default
+  it has a worker for each group of `pipe` times `tensor` devices; `workers` must be a divisor or a multiple of that
+  number. A device with several workers holds all their models. A worker's pipeline takes up to four microbatches for
+  each stage, unless you give `accumulate`.
+* `dry_run` takes the size of the state exactly, and predicts temporaries from the program, as if cuDNN were absent. Its
+  seconds assume the links of a DGX or a TPU pod. Without the name of a device it counts for this machine.
+
+Language models:
+
+* `steps.csv` has the gradient's norm before clipping, and for the DiLoCo family means over the workers. Tokens a second
+  are those between two evaluations. Bytes are those of the device that sends most, or of the mean client.
+* With `patience` or `result`, the kept model is that of the round which the table reports.
+* A frozen model under `lora` is loaded in shards only if all strategies of the comparison split their model.
+* The loss goes through a vocabulary of 8,192 tokens or more in chunks, if a batch has 2^24 logits and the model ends in
+  a dense layer. A trained head then costs one more matrix product.
+* Muon's step for a matrix [A, B] is the rate times 0.2 sqrt(max(A, B)). Step t of a warm-up, from 0, has t / warmup of
+  the rate. A federated round has the rate of its middle, and without `local_steps` its `warmup` must be a share of the
+  run. With `accumulate`, federated methods compute the forward pass twice.
+* With several processes, each reads the whole batch.
+
+Corpora:
+
+* Tokens lie below 2^21. Line ends become line feeds, and without an end token a line break joins documents.
+* The splits of a folder are named train, val, valid, validation, dev or test. Without one, the end of each client's
+  text is held out: a share `test`, by default `test_tokens` tokens and at most a tenth.
+* Shards of more than 2^28 tokens are not read before training if their headers or a tokenizer state the vocabulary.
+  Each window is then checked as it is read, and a resumed run compares only the sizes and the ends of the shards.
+* On a streamed corpus, a federated client gets part t of its windows in round t.
+"""
 
 from jfed.clients.sharded import over_devices
 from jfed.experiment._workloads.text.task import language_task

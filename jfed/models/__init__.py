@@ -1,4 +1,21 @@
-"""Models as pairs of pure functions, ready-made and pretrained models, PEFT modules, losses and metrics."""
+"""Models as pairs of pure functions, ready-made and pretrained models, PEFT modules, losses and metrics.
+
+On a GPU, compiled attention over 128 tokens or more takes cuDNN's fused kernel, in 16 bits or under `mixed_precision`.
+It may have grouped queries, a causal sliding window, sequence lengths, or a mask with an entry for each query and key.
+Under `mixed_precision` in float16, the kernel computes in bfloat16. On a mesh, each device runs it on its own examples
+and heads.
+
+Attention is computed in plain JAX instead, and above 512 tokens in blocks of queries, in these cases:
+
+* float32; train `mixed_precision(model)` instead.
+* A padding mask with one row for all queries; give `key_value_seq_lengths` instead.
+* Ring or zigzag attention; take `parallel.all_to_all_attention` instead.
+* A bias, dropout of attention weights, a window over later tokens, or PyTorch's `attn_mask`.
+* A pretrained text encoder, soft-capped scores (Gemma 2), a window in only some blocks (Gemma 3), or generation with a
+  cache.
+* DP-SGD, forward-mode and higher derivatives, or `jax.export`.
+* The kernel is missing, as on a T4, or disagrees with plain JAX in a probe before its first use.
+"""
 
 from jfed import _moved
 from jfed.models.conv import conv2d

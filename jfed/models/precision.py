@@ -36,6 +36,7 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     it computes from their norms. So none overflows while norms are below 1e19, and no step is skipped.
 
     A CPU rounds in the same way but multiplies in float32, so it shows the effect on accuracy and saves no time.
+    Rounding spoils finite differences, so FedKSeed refuses mixed precision and `perfedavg_hf` warns of bfloat16.
 
     The scales bring the norms just below 240, so no sum reaches 65504; this costs a reduction for each operand. A batch
     shares one scale, so a single huge row, such as 1e12, rounds the others to 0. Each client has its own scales, and
@@ -73,6 +74,7 @@ def rematerialised(model: Any) -> Any:
     The traced model is cut into segments where few activations are in use, and each gets a `jax.checkpoint`. A gradient
     has the same value and costs about one more forward pass; two for the body of a `scan`. A pretrained transformer
     recomputes each block, as with `pretrained(recompute=True)`. The model keeps its type, parameters, head and units.
+    No cut falls inside a `custom_vjp`, such as the loop of `char_lstm`.
 
     >>> from jfed.models import mlp
     >>> model = rematerialised(mlp(8, 16, 16, 2))

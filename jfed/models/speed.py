@@ -19,6 +19,11 @@ def with_cpu_kernels(function: Callable[..., Tree]) -> Callable[..., Tree]:
 
     As under `jax.jit`, the function must be pure: a step of flax NNX takes and returns the state of `nnx.split`.
 
+    A round gets kernels if it has a convolution, a max pool's gradient, or a matrix product of at least two million
+    multiplications. They compute in float32 or float64; in half precision only convolutions get them, in float32. Their
+    bits do not depend on the number of threads. A program that XLA itself splits over several devices gets none, but
+    inside `shard_map` each device runs them.
+
     Here and in rounds, results differ from XLA's in these rare cases:
 
     * Winograd's algorithm has errors within 1e-5 of the largest entry, and keeps outputs exactly 0 whose inputs are all

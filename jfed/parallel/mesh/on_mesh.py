@@ -107,6 +107,13 @@ def on_mesh(
     bits in both cases, except for a `Layered` model under `mixed_precision`. Mixed precision in float16 sends float32,
     since its scales depend on whole arrays.
 
+    The axis "tensor" pads sizes that it does not divide by up to an eighth, and warns if it does not divide the heads.
+    A loop that reads the same weights in each step, a `lax.cond` and a `custom_vjp` are never cut into stages. The
+    stages times the schedule's chunks must divide the layers of a `Layered` model.
+
+    The optimizer's state lies in shards. To change a rate of `optax.inject_hyperparams` between rounds, change
+    `state.optimizer.unpacked()`, and pack the result by `state.optimizer.with_values`.
+
     Guarantees:
       * It equals one device with as many microbatches, up to the order of additions. Batch normalisation takes its
         statistics over a whole microbatch, on whichever devices it lies; running statistics move once, by their mean.

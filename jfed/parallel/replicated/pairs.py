@@ -50,7 +50,8 @@ def gossip_diloco(
 ) -> Algorithm:
     """DiLoCo by gossip: H local steps, an outer step by the worker's own change, and the mean with a random partner.
 
-    With two workers and a linear outer optimizer, such as SGD with momentum, it equals `diloco`.
+    With two workers and a linear outer optimizer, such as SGD with momentum, it equals `diloco`. Whole models travel
+    uncompressed, and the program holds a branch for each of up to n matchings of the workers.
 
     | worker | |
     |---|---|
