@@ -73,6 +73,7 @@ PACKAGES = {  # besides the laws
         "experiment/command learns_a_table",
         "experiment/long_runs within_two_steps",
         "experiment/placing more_than_its_share",
+        "experiment/online plain_loop",
     ],
     "gossip": ["gossip/methods"],
     "graphs": ["graphs/cutting"],

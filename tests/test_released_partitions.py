@@ -5,11 +5,12 @@ import shutil
 import warnings
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 from released import partitions, partitions_of_scripts
 
-from jfed import experiment, messages, report
+from jfed import data, experiment, messages, report
 from jfed.experiment.folder._target import Target
 
 pytestmark = pytest.mark.slow
@@ -58,6 +59,13 @@ def test_clients_that_cannot_be_made_again_are_refused_with_the_option_that_resu
         partitions_of_scripts.halved(stored / "halved", rounds=4)
     ends = partitions_of_scripts.halved(stored / "halved", rounds=4, as_in_0_7=True)
     np.testing.assert_allclose(ends, json.loads((stored / "later_of_scripts.json").read_text())["halved"], rtol=1e-4)
+
+
+def test_several_draws_that_fit_the_clients_are_refused(stored):
+    rows = partitions_of_scripts.ROWS
+    owners = [data.partition.classes(jax.random.key(i), rows["y"], num_clients=8, classes_per_client=1) for i in (0, 1)]
+    with pytest.raises(ValueError, match="as_in_0_7=True"):
+        partitions_of_scripts.recorded(stored / "recorded", 4, owners[0])
 
 
 def test_a_script_that_resumes_draws_its_clients_as_the_release_did(stored, monkeypatch):

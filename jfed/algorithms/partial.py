@@ -85,8 +85,10 @@ def _partially_local(
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
             lacks_norms = where == "fedbn" and not jax.tree.leaves(own)
             raise ValueError(
-                f"{where}(is_local): it holds for {'all' if jax.tree.leaves(own) else 'none'} of {names}; name some of "
-                "them and leave others." + " FedBN needs a model with normalisation layers." * lacks_norms
+                f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}. Let it keep "
+                "some parameters local, and leave some shared."
+                + " FedBN needs a model with normalisation layers."
+                * lacks_norms
             )
         if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
             messages.warn(

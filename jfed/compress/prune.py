@@ -81,7 +81,9 @@ def prune(
 
     def init_fn(params: Tree) -> PruneState:
         if not any(jax.tree.leaves(which(params))):
-            raise ValueError("prune(which=...): it names no leaf of these params; select one of two or more axes.")
+            raise ValueError(
+                "prune(which=...): it selects no parameter. Select at least one array with two or more axes."
+            )
         return PruneState(jnp.zeros((), jnp.int32), jax.tree.map(lambda x: jnp.ones_like(x, bool), params))
 
     def update_fn(updates, state, params=None):

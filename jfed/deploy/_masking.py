@@ -98,7 +98,7 @@ class Member:
         arrays = [np.asarray(x) for x in request.arrays]
         ranks = {SHARE: [1, 2, 0], MASK: [1, 2], UNMASK: [1]}[request.work]
         if [x.ndim for x in arrays] != ranks or any(x.dtype.kind not in "iu" for x in arrays):
-            raise ValueError("the server's request is malformed.")
+            raise ValueError("the server's request is malformed. Run the same version of jfed on server and nodes.")
         nodes = arrays[0].tolist()
         if not all(0 <= i < 2**31 - 2 for i in nodes):  # another point of a share could be the secret itself
             raise ValueError("the server names a node that cannot exist.")

@@ -199,7 +199,7 @@ serve = run_node
 
 def _refuse_oversized(line: _transport.Line, who: str, error: _frames.Oversized) -> NoReturn:
     """Ends a node whose server has a far larger model; the server reads why only after it has sent all."""
-    why = f"{who}: the server has sent {error}; build the same on both sides."
+    why = f"{who}: the server has sent {error}. Build the same model and method on server and node."
     with contextlib.suppress(*_transport.LOST):
         line.be_patient(_wire.COMPILING)
         line.skip(error.size)

@@ -250,9 +250,8 @@ def _start_at_nodes(
         else:
             messages.warn(
                 messages.DoubtfulTraining,
-                "deploy.over: the population's rows are not those of all nodes in order, so nodes train on their "
-                "first rows",
-                "For windows that move, sample from deploy.population",
+                "deploy.over: the sampled rows do not match the nodes' data, so each node trains on its first rows",
+                "Give the sampler the population that deploy.population makes",
             )
     return within
 

@@ -125,7 +125,7 @@ def call_dense(params: Tree, request: methods.Request, key: jax.Array | None, re
     if f"{request.name}/kernel" not in kernels or request.x is not None or len(request.args) != 1:
         paths = (path.removesuffix("/kernel") for path in kernels)
         raise ValueError(
-            f"call({request.name!r}): jfed's own models only call a dense layer, on an input that you give. "
+            f"call({request.name!r}): in jfed's models it can only call a dense layer. Give its path and one input. "
             f"{methods.suggestion(request.name, paths)}"
         )
     return dense(functools.reduce(operator.getitem, request.name.split("/"), params), *request.args)

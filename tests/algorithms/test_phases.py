@@ -85,7 +85,7 @@ def at_server(**arguments):
     ("functions", "words"),
     [
         ({"trains": "head"}, "give a function of a parameter's path"),
-        ({"trains": lambda path: path == "fc"}, "it holds for none of"),
+        ({"trains": lambda path: path == "fc"}, "it selects none of"),
         ({"begin": lambda got, client: (client.train(got, steps=1, epochs=1), ())}, "Leave out one of them"),
         (at_server(steps=1), "makes inputs from batch.key"),
         (at_server(examples={"x": FEW["x"], "scale": 2.0}), "one row for each example"),

@@ -118,11 +118,11 @@ OTHERS = {
     ),
     "all leaves local": (
         lambda: algorithms.fedper(WORK, is_local=lambda path: True, **ALL).init(PARAMS),
-        r"fedper\(is_local\): it holds for all of \['b', 'w'\]",
+        r"fedper\(is_local\): it selects all of \['b', 'w'\]",
     ),
     "no leaf local": (
         lambda: algorithms.fedper(WORK, is_local=lambda path: False, **ALL).init(PARAMS),
-        r"fedper\(is_local\): it holds for none of \['b', 'w'\]",
+        r"fedper\(is_local\): it selects none of \['b', 'w'\]",
     ),
     "no norms": (lambda: algorithms.fedbn(WORK, **ALL).init(PARAMS), "needs a model with normalisation layers"),
     "nothing but a predictor": (

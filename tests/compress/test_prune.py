@@ -138,7 +138,7 @@ def test_params_that_are_missing_are_asked_for(link):
         (lambda: compress.prune(1.0), r"prune\(sparsity=1.0\)"),
         (lambda: compress.prune(0.5, every=0), r"prune\(every=0\)"),
         (lambda: compress.cubic(0.5, begin=3, end=3), r"cubic\(begin=3, end=3\)"),
-        (lambda: compress.prune(0.5).init({"b": jnp.zeros(3)}), "names no leaf"),
+        (lambda: compress.prune(0.5).init({"b": jnp.zeros(3)}), "selects no parameter"),
     ],
 )
 def test_what_cannot_be_pruned_is_refused(make, message):

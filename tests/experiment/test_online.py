@@ -102,7 +102,8 @@ CHANGES = {
 @pytest.mark.parametrize("change, values", cases(("all", {}), further=[("removed", {}), ("all", {"model": "mlp:8"})]))
 def test_a_change_of_later_examples_changes_no_earlier_result(change, values, tmp_path):
     frames = with_words(FRAME), CHANGES[change](with_words(FRAME))
-    one, other = (compared(["fedavg"], tmp_path / str(i), x, **values)["fedavg"] for i, x in enumerate(frames))
+    with warnings.catch_warnings(action="ignore", category=messages.DoubtfulData):  # of the later scale
+        one, other = (compared(["fedavg"], tmp_path / str(i), x, **values)["fedavg"] for i, x in enumerate(frames))
     assert np.isfinite(one["rmse"][0, 2:]).all() and one["rmse"][0, -1] != other["rmse"][0, -1]
     for name in ("rmse", "loss", "train_loss"):
         np.testing.assert_array_equal(one[name][0, :8], other[name][0, :8])
@@ -176,6 +177,13 @@ def test_rows_without_a_label_do_not_count(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_model_that_has_trained_on_the_stream_is_no_fair_start(tmp_path):
+    compared(["fedavg"], tmp_path / "a", keep_models=True, every=6)
+    with pytest.raises(messages.DoubtfulComparison, match="has trained on this stream"):
+        compared(["fedavg"], tmp_path / "b", start_from=tmp_path / "a", every=6)
+
+
+@pytest.mark.slow
 def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_scores(tmp_path):
     with warnings.catch_warnings(action="ignore", category=messages.DoubtfulTraining):  # three clients are few
         result = compared(["fedavg"], tmp_path, privacy="central:8", public_data=FRAME[:20], every=6)
@@ -189,6 +197,9 @@ def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_sco
         ({"train": FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5))}, "which is no time"),
         ({"online": "soon"}, "length of a period"),
         ({"online": 0}, "length of a period"),
+        ({"train": FRAME.assign(when=202_007 + DAY + 88 * (DAY > 5)), "online": 1}, "has dates. Give a duration"),
+        ({"summarise": lambda state: {}}, "takes no `evaluate`, `summarise`"),
+        ({"privacy": "central:8", "public_data": FRAME, "audit": 100}, "Run it without online"),
         ({"online": 3}, "has dates. Give a duration"),
         ({"train": FRAME.assign(when=DAY)}, "has no dates from which to count days"),
         ({"train": FRAME.drop(columns="when"), "time": ...}, "it counts rows"),
@@ -217,3 +228,9 @@ def test_a_wrong_time_that_leaves_most_periods_empty_is_warned_of():
     frame = FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5, pd.Timestamp("2042-02-25")))
     with pytest.raises(messages.DoubtfulData, match="only 12 of the 6,576 periods have rows"):
         planned(train=frame)
+
+
+@pytest.mark.parametrize("early", [np.nan, 0.0])
+def test_a_feature_that_the_history_cannot_scale_is_named(early):
+    with pytest.raises(messages.DoubtfulData, match="the feature 'c' later reaches"):
+        planned(train=FRAME.assign(c=np.where(DAY < 2, early, 1000 * X[:, 0])))

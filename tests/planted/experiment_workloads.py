@@ -531,8 +531,8 @@ FAULTS = [
     Fault(
         "online: rows without a label count",
         "jfed/experiment/_workloads/online.py",
-        "_labelled(arriving) if lacks_labels",
-        "_labelled(arriving) if False",
+        "means.get(name + _COUNT, of_host)",
+        "of_host",
         "tests/experiment/test_online.py -k without_a_label",
     ),
     Fault(

@@ -13,7 +13,7 @@ class Times(NamedTuple):
     """A column of times."""
 
     values: np.ndarray  # [E] float64; for dates, seconds since 1970 in UTC
-    kind: Literal["dates", "numbers", "order"]  # the last: dates such as 12.2020, of which only the order is known
+    kind: Literal["dates", "numbers", "order"]  # the last: dates such as 202012, of which only the order is known
 
     @property
     def order(self) -> np.ndarray:
@@ -69,7 +69,8 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     if plain is None:
         return Times(times, "dates")
     has_their_order = np.array_equal(np.argsort(plain, kind="stable"), np.argsort(times, kind="stable"))
-    return Times(plain, "numbers") if has_their_order else Times(times, "order")
+    are_years = has_their_order and bool(np.isin(plain, np.arange(1800, 2100)).all())
+    return Times(plain, "numbers") if are_years or np.array_equal(plain, times) else Times(times, "order")
 
 
 def _as_written(column: Any) -> Any:

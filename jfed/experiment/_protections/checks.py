@@ -111,6 +111,8 @@ def _check_options(cell: Cell) -> None:
             f"compare({min(odd)}=...): the epsilon of {cell.label} holds only if the server samples its clients. Give "
             "privacy=central:8 in its place."
         )
+    if cell.clients.are_streams and (probes := cell.probes.keys() & {"audit", "invert"}):
+        raise ValueError(f"compare({min(probes)}=...): it needs clients whose examples stay. Run it without online.")
     if cell.private is None and "audit" in cell.probes:
         raise ValueError(f"compare(audit=...): {cell.label} claims no guarantee. Give privacy=central:8 too.")
     if cell.private is None:

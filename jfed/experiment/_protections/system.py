@@ -61,7 +61,10 @@ class System:
             return algorithm
         declaration = _declaration.of(algorithm)
         if declaration.clock is not None:
-            raise ValueError(f"compare({min(self.values)}=...): a method is clocked already. Leave one of them out.")
+            raise ValueError(
+                f"compare({min(self.values)}=...): a method already simulates time by systems.clocked. Remove "
+                "that wrapper, or this option."
+            )
         steps = getattr(declaration.parts.work or values["work"], "steps", None)
         clocked = systems.clocked(
             algorithm,

@@ -51,7 +51,7 @@ def as_first_drawn(population: Any, folder: Path) -> Any:
       The population that the same script made with version 0.7.
 
     Raises:
-      ValueError: if rows were split off or changed after that draw, so that the former clients cannot be made.
+      ValueError: if rows were split off after that draw, or several draws fit.
     """
     is_former = _processes.by_first("partitions", lambda: _began_before_0_8(folder))
     if not is_former or not isinstance(population, Population):
@@ -59,11 +59,13 @@ def as_first_drawn(population: Any, folder: Path) -> Any:
     if not LAST_DRAWS or (ranks := _label_ranks(population)) is None:
         return population
     who, rows = owned_rows("record", population)
-    draw = next((one for one in reversed(LAST_DRAWS) if _may_come_from(one, who, ranks[rows])), None)
-    if draw is None or draw.former is None:
+    draws = [one for one in LAST_DRAWS if _may_come_from(one, who, ranks[rows])]
+    if not draws or (draw := draws[-1]).former is None:
         return population
     by_client = np.argsort(draw.owner, kind="stable")
-    if not (np.array_equal(draw.owner[by_client], who) and np.array_equal(draw.label[by_client], ranks[rows])):
+    is_whole = np.array_equal(draw.owner[by_client], who) and np.array_equal(draw.label[by_client], ranks[rows])
+    is_unique = all(np.array_equal(one.owner, draw.owner) for one in draws if one.former)  # with one class, all fit
+    if not (is_whole and is_unique):
         raise ValueError(
             f"{folder}: its runs began with the partition.classes of jfed 0.7, which drew other clients. To resume "
             "them, call partition.classes(..., as_in_0_7=True)."

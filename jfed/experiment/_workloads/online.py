@@ -17,15 +17,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, availability, declare, tree
+from jfed import _validate, algorithms, availability, declare, messages, tree
 from jfed._training import _declaration
-from jfed._training._labels import NO_LABEL
 from jfed.availability._timeline import ARRIVAL, Timeline
 from jfed.core import Algorithm, Cohort, Population, Tree
 from jfed.data import _parts
+from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints
-from jfed.experiment._workloads.clients import Clients, examples_of
+from jfed.experiment._workloads.clients import Clients, examples_of, length
 from jfed.experiment._workloads.data.timeline import PERIOD
 from jfed.experiment._workloads.evaluation import Evaluation, Means, with_root
 from jfed.experiment._workloads.examples import Examples
@@ -33,6 +33,8 @@ from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
 from jfed.experiment.options import names
 
+_COUNT = " count"
+_FAR = 100  # standard deviations
 _ALL_TAKE_PART = 100  # clients, up to which a round has all of them by default
 
 
@@ -95,21 +97,36 @@ class Tally(NamedTuple):
     """A running mean of each metric over tested examples."""
 
     mean: Means
-    tested: Means  # int32; a metric such as the AUC is not defined in every period
+    weight: Means  # the sum of the counts of the metric
 
     def add(self, means: Means, examples: jax.Array) -> "Tally":
-        """Adds the means of a period. A loss that is NaN counts, since it shows that the run has diverged."""
-        mean, count = {}, {}
+        """Adds the results of `_with_counts` on the examples of a period; a metric of the host may be undefined."""
+        mean, weight = {}, {}
         for name, before in self.mean.items():
-            added = examples if name == "loss" else jnp.where(jnp.isnan(means[name]), 0, examples)
-            count[name] = self.tested[name] + added
-            share = added / jnp.maximum(count[name], 1)
-            mean[name] = jnp.where(added > 0, before + share * (means[name] - before), before).astype(before.dtype)
-        return Tally(mean, count)
+            of_host = jnp.where(jnp.isnan(means[name]), 0, 1)
+            added = jnp.where(examples > 0, examples * means.get(name + _COUNT, of_host), 0).astype(before.dtype)
+            weight[name] = self.weight[name] + added
+            after = before + added / jnp.where(added > 0, weight[name], 1) * (means[name] - before)
+            mean[name] = jnp.where(added > 0, after, before).astype(before.dtype)
+        return Tally(mean, weight)
 
     def means(self) -> Means:
         """NaN for a metric without an example."""
-        return with_root({name: jnp.where(self.tested[name] > 0, x, jnp.nan) for name, x in self.mean.items()})
+        return with_root({name: jnp.where(self.weight[name] > 0, x, jnp.nan) for name, x in self.mean.items()})
+
+
+def _with_counts(metrics: Callable) -> Callable:
+    """Adds to each metric its mean count of an example, such as the share of examples that have a label."""
+
+    def both(params: Tree, batch: Tree, **real: jax.Array) -> dict[str, Any]:
+        results, size = metrics(params, batch, **real), length(batch)
+        counts = {name: jnp.broadcast_to(count, jnp.shape(total)) for name, (total, count) in results.items()}
+        sums = {name: x.reshape(size, -1).sum(1) if x.ndim else x for name, x in counts.items()}
+        return {**results, **{name + _COUNT: (x, 1.0) for name, x in sums.items()}}
+
+    if _validate.takes(metrics, "real"):
+        return lambda params, batch, real: both(params, batch, real=real)
+    return lambda params, batch: both(params, batch)
 
 
 class Tested(NamedTuple):
@@ -135,43 +152,46 @@ class Online(Examples):
         """Adds the timeline, for the methods that follow it."""
         return super().by_name() | {"timeline": self.clients.timeline}
 
+    def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
+        """That of one period, with the counts by which periods are weighted."""
+        if any(_by_name.rests_on(declared, method) for method in (algorithms.heterofl, algorithms.fedrolex)):
+            raise ValueError(
+                f"compare(online=...): {declared.name} measures statistics on all stored examples. Leave it out."
+            )
+        return super().evaluation(algorithm, declared, values | {"metrics": _with_counts(values["metrics"])})
+
     def around(self, parts: Made, values: Values, order_of: Callable[[str], Callable]) -> Made:
         """Tests before each round, and lets the method see only the examples that its clients remember."""
         _check_method(parts, values)
         clients = self.clients
 
-        def of_method(state: Tested, population: Population) -> tuple[Tree, Population]:
-            return state.method, clients.remembered(population.examples, state.round - 1)
+        def global_model(state: Tested, population: Population) -> Tree:
+            return parts.global_model(state.method, clients.remembered(population.examples, state.round - 1))
 
         def means(state: Tested, test: Tree, population: Population) -> Means:
             return state.all.means() | {f"recent_{name}": x for name, x in state.recent.means().items()}
-
-        def summarise(state: Tested, test: Tree, population: Population) -> dict[str, Any]:
-            method, remembered = of_method(state, population)
-            return parts.summarise(method, clients.arriving(population.examples, state.round - 1), remembered)
 
         return Made(
             algorithm=self._tested_first(parts, values),
             sampler=availability.over_time(parts.sampler, lambda whole, t: clients.remembered(whole.examples, t)),
             evaluation=Evaluation(parts.evaluation.tested, means),
-            summarise=summarise,
-            global_model=lambda state, population: parts.global_model(*of_method(state, population)),
+            summarise=lambda state, test, population: {},
+            global_model=global_model,
         )
 
     def _tested_first(self, parts: Made, values: Values) -> Algorithm:
         """The method with a `Tested` state."""
         method, clients, personal = parts.algorithm, self.clients, parts.algorithm.personal
         metrics, every = self._metric_names(values["metrics"]), values["every"]
-        lacks_labels = bool(np.any(np.asarray(clients.first_examples().get("y", 0)) == NO_LABEL))
 
         def nothing() -> Tally:
-            return Tally({name: jnp.zeros(()) for name in metrics}, {name: jnp.int32(0) for name in metrics})
+            return Tally({name: jnp.zeros(()) for name in metrics}, {name: jnp.zeros(()) for name in metrics})
 
         def round_fn(state: Tested, cohort: Cohort, key: jax.Array) -> tuple[Tested, dict]:
             arriving = clients.arriving(cohort.examples, state.round)
             known = clients.remembered(cohort.examples, state.round - 1)
             means = parts.evaluation.means(state.method, arriving, known)
-            count = _labelled(arriving) if lacks_labels else arriving.size.sum()
+            count = arriving.size.sum()
             recent = tree.select(state.round % every == 0, nothing(), state.recent)
             after, log = method.round(state.method, cohort, key)
             return Tested(after, state.round + 1, state.all.add(means, count), recent.add(means, count)), log
@@ -209,22 +229,15 @@ class Online(Examples):
         return super().caption(facts, outline) | own
 
 
-def _labelled(rows: Population) -> jax.Array:
-    """The number of a view's rows that have a label."""
-    has_label = jnp.any(rows.examples["y"].reshape(len(rows.examples["y"]), -1) != NO_LABEL, 1)
-    before = jnp.cumulative_sum(has_label.astype(jnp.int32), dtype=jnp.int32, include_initial=True)
-    return jnp.sum(before[rows.start + rows.size] - before[rows.start])
-
-
 def _check_method(parts: Made, values: Values) -> None:
     if values["tune"]:
         raise ValueError(
             "compare(tune=...): online learning has no validation data. Give the values as settings, or as a `grid`, "
             "which chooses by the tested examples."
         )
-    if parts.evaluation.tested == "function":
+    if parts.evaluation.tested == "function" or values.get("summarise") is not None:
         raise ValueError(
-            "compare(online=...): it cannot take an `evaluate`, or clients that test themselves. Give `metrics`."
+            "compare(online=...): it takes no `evaluate`, `summarise` or clients that test themselves. Give `metrics`."
         )
 
 
@@ -251,13 +264,32 @@ def _scaled_by_history(online: Online) -> Online:
     if online.has_public_data:
         return online
     if history.size.any():
-        return online.with_blueprint(online.statistics_of(_parts.rows_of(history).examples))
+        online = online.with_blueprint(online.statistics_of(_parts.rows_of(history).examples))
+        _warn_of_other_scale(online)
+        return online
     if online.blueprint.inputs is not None:
         raise ValueError(
             "compare(standardise=True): the history has no example from which to take mean and deviation. Give a "
             "longer history, or standardise=False."
         )
     return online if online.blueprint.targets is None else online.with_blueprint({"targets": blueprints.UNSCALED})
+
+
+def _warn_of_other_scale(online: Online) -> None:
+    """Names a feature whose history says little of its later values, as when it was constant or missing there."""
+    x, moments = np.asarray(online.clients.first_examples().get("x", 0)), online.blueprint.inputs
+    if moments is None or x.ndim != 2:
+        return
+    mean, deviation = np.asarray(moments)
+    farthest = np.maximum(x.max(0) - mean, mean - x.min(0)) / deviation
+    if farthest.max() > _FAR:
+        place, features = int(farthest.argmax()), online.request.data.feature_names
+        messages.warn(
+            messages.DoubtfulData,
+            f"compare(online=...): scaled by its history, the feature {features[place] if features else place!r} "
+            f"later reaches {farthest.max():,.0f}, on which training may fail",
+            "Give a longer history or public_data=FILE, or leave that column out",
+        )
 
 
 def _check_request(plain: Workload, request: Request) -> None:

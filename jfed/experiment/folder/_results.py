@@ -60,7 +60,8 @@ def _write(result: report.Comparison, look: Look) -> list[str]:
         shown.figure(folder / "attack_success.png", metric="attack_success")
     if any("online" in plan.facts for plan in shown.plans):
         for ending in ("png", "pdf"):
-            path = shown.figure(folder / f"recent_{name}.{ending}", metric=f"recent_{result.metric}")
+            recent = f"recent_{result.metric.removeprefix('recent_')}"
+            path = shown.figure(folder / f"{name}_over_periods.{ending}", metric=recent)
         print(f"period by period: {path}")
     if any(plan.facts.keys() & {"clock", "fleet"} for plan in shown.plans):
         timed = list(dict.fromkeys(cell.method for cell in _columns.having(shown, "simulated_seconds")))

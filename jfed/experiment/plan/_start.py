@@ -126,6 +126,14 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
     trained_on = server_data.with_share(cell.workload, origin.config.get("server_data"))
     if origin.config.get("train") not in (config.get("train"), _described.described(trained_on)):
         return
+    if cell.clients.are_streams:
+        _effects.caveat("its initial model has trained on examples that have not arrived")
+        messages.warn(
+            messages.DoubtfulComparison,
+            "compare(start_from): that model has trained on this stream, and so on examples that it is tested on",
+            "Train it on earlier examples",
+        )
+        return
     holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
     is_redrawn = origin.former_classes != (ON_FORMER_DRAW.get() is not None) and _may_draw_classes(cell)
     if is_redrawn and (holds_out or isinstance(cell.clients.test, float)):
