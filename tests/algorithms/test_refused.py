@@ -135,7 +135,7 @@ OTHERS = {
     ),
     "no leaf to train": (
         lambda: algorithms.fine_tune(WORK, trains=lambda path: path == "c").init(PARAMS),
-        "holds for none of",
+        "selects none of",
     ),
     "a kind that does not exist": (
         lambda: algorithms.feddf(KINDS, distill=optax.sgd(0.1), **PUBLIC | {"kind_of": [0, 2]}),

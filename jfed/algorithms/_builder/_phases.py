@@ -66,7 +66,7 @@ def _only(where: str, optimizer: optax.GradientTransformation, trains: Trains) -
     def init_fn(params: Tree) -> Tree:
         paths = list(tree.by_path(tree.trained(params)))
         if paths and not any(map(trains, paths)):
-            raise ValueError(f"{where}(trains): it holds for none of {_validate.shown(paths)}. Choose some of these.")
+            raise ValueError(f"{where}(trains): it selects none of {_validate.shown(paths)}. Choose some of these.")
         return optimizer.init(params)
 
     def update_fn(gradient: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:

@@ -107,7 +107,7 @@ def fedu(
     def mixed(held: Tree, params: Tree) -> tuple[Tree, Tree]:
         predictor = chosen(held["model"], is_predictor)
         if len(jax.tree.leaves(predictor)) in (0, len(jax.tree.leaves(params))):
-            raise ValueError("fedu(is_predictor): it holds for no leaf or for all; name some, and leave others.")
+            raise ValueError("fedu(is_predictor): it selects no parameter, or all. Select some, and leave others.")
         kept = tree.merged(predictor, params)  # differs from the client's model in the other leaves alone
         has_trained = held["rounds"] > 0
         apart = _distance(kept, held["model"]) if drift_in is None else held["drift"]
@@ -208,7 +208,7 @@ def _drift(where: str, before: Tree, after: Tree, drift_in: Callable[[str], bool
     moved = jax.tree.map(jnp.subtract, tree.wide(after), tree.wide(before))
     leaves = jax.tree.leaves(chosen(_online(moved) if _has_target(moved) else moved, drift_in))
     if not leaves:
-        raise ValueError(f"{where}(drift_in): it holds for no leaf. Select the kernels of the encoder.")
+        raise ValueError(f"{where}(drift_in): it selects no leaf. Select the kernels of the encoder.")
     return sum(jnp.linalg.norm(x.ravel()) for x in leaves).astype(float) / len(leaves)
 
 

@@ -34,7 +34,7 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
         some = chosen(params, trains)
         if not jax.tree.leaves(some):
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
-            raise ValueError(f"fine_tune(trains): it holds for none of {names}; name one.")
+            raise ValueError(f"fine_tune(trains): it selects none of {names}; name one.")
         return some
 
     def of_some(gradient: Gradient, shared: Shared, client: Cohort, some: Tree, batch: Callable) -> Sums:

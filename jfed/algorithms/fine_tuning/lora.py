@@ -253,7 +253,7 @@ def _adapted(where: str, params: Tree, rule: Rule, rank: int, adapts: Callable[[
     a = jax.tree.map(lambda x: jnp.zeros((_as_matrix(x.shape)[0], rank), x.dtype), matrices)
     b = jax.tree.map(lambda x: jnp.zeros((rank, _as_matrix(x.shape)[1]), x.dtype), matrices)
     if not jax.tree.leaves(a):
-        raise ValueError(f"{where}(adapts): it holds for no matrix among {list(tree.by_path(params))}; name one.")
+        raise ValueError(f"{where}(adapts): it selects no matrix among {list(tree.by_path(params))}; name one.")
     return Adapted(params, _drawn(a, jax.random.key(0)), b)
 
 

@@ -83,7 +83,7 @@ def fedala(
         adaptive, _ = tree.split(params, is_adaptive)
         if not jax.tree.leaves(adaptive):
             paths = _validate.shown(list(tree.by_path(params)))
-            raise ValueError(f"fedala(is_adaptive): it holds for none of {paths}; give model.is_head.")
+            raise ValueError(f"fedala(is_adaptive): it selects none of {paths}; give model.is_head.")
         return Own(adaptive, optax.tree.ones_like(tree.wide(adaptive)), jnp.int32(0))
 
     def mixture(got: Tree, own: Own) -> Tree:

@@ -47,7 +47,7 @@ def fedbabu(work: ClientWork, *, is_head: Callable[[str], bool], **options: Any)
         head, body = tree.split(got, is_head)
         if not jax.tree.leaves(head) or not jax.tree.leaves(body):
             raise ValueError(
-                f"fedbabu(is_head): it holds for {'all' if jax.tree.leaves(head) else 'none'} of "
+                f"fedbabu(is_head): it selects {'all' if jax.tree.leaves(head) else 'none'} of "
                 f"{_validate.shown(list(tree.by_path(got)))}; take a model with a hidden layer, and model.is_head."
             )
         return body, head

@@ -190,7 +190,7 @@ def muloco(
             lambda path, x: "muon" if x.ndim == 2 and is_hidden(tree.name_of(path)) else "adamw", params
         )
         if "muon" not in jax.tree.leaves(found):
-            raise ValueError("muloco(is_hidden): it holds for no matrix; name the hidden layers by their paths.")
+            raise ValueError("muloco(is_hidden): it selects no matrix; name the hidden layers by their paths.")
         return found
 
     muon = optax.contrib.muon(learning_rate, weight_decay=weight_decay, consistent_rms=0.2)
