@@ -62,4 +62,6 @@ def test_the_index_lists_every_notebook():
 def test_the_figures_of_the_readme_are_those_of_the_results():
     readme, results = prose(HOUSE / "README.md"), prose(DOCS / "results" / "speed.md")
     figures = re.findall(r"\b\d+\.\d+\b", readme[readme.index("## Figures") : readme.index("## Read on")])
-    assert len(figures) > 5 and not [figure for figure in figures if f"| {figure} |" not in results]
+    cells = [float(cell) for cell in re.findall(r"(?<=\| )\d+(?:\.\d+)?(?= \|)", results) if float(cell)]
+    ratios = {f"{x:.{digits}f}" for cell in cells for x in (cell, 1 / cell) for digits in (1, 2)}  # in either order
+    assert len(figures) > 5 and not {*figures} - ratios

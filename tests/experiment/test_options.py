@@ -26,6 +26,8 @@ def test_each_row_has_its_use():
     others = "loss", "rounds", "model", "train", "counts_steps"
     assert {*options.names("sgd", "recipe"), *others} == inspect.signature(_recipe.sgd).parameters.keys()
     assert {*options.names("call")} - inspect.signature(run.compare).parameters.keys() == {
+        "online",
+        "history",
         "seed",
         "strict",
         "merge_lora",
