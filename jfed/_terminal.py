@@ -1,6 +1,7 @@
 """What a run shows on the terminal: progress, tables, numbers a person can read."""
 
 import contextlib
+import importlib.util
 import math
 import re
 import sys
@@ -9,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from jfed import _stopwatch, _validate
+from jfed import _display, _stopwatch, _validate
 
 _CONTROLS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # all but the end of a line
 
@@ -34,7 +35,10 @@ def progress(
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
     console = Console(stderr=True)
-    live = writer and (console.is_jupyter or (console.is_terminal and not console.is_dumb_terminal))
+    if console.is_jupyter:
+        live = writer and importlib.util.find_spec("ipywidgets") is not None  # without which rich only warns
+    else:
+        live = writer and console.is_terminal and not console.is_dumb_terminal
     description = escape_controls(description)
     words = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[status]}")]
     bar = Progress(words[0], BarColumn(), MofNCompleteColumn(), words[1], console=console) if live else None
@@ -68,7 +72,7 @@ def _clock() -> float:
 
 
 def table(title: str, rows: list[Mapping[str, Any]]) -> str:
-    """A table as text, its columns the keys in order of appearance; numbers to four digits.
+    """A table as text, its columns the keys in order of appearance; numbers to four digits. A notebook formats it.
 
     >>> print(table("Uplink", [{"method": "FedAvg", "sent": "7.0 MB"}, {"method": "top-k", "accuracy": 0.85}]))
     Uplink
@@ -91,12 +95,16 @@ def grid(title: str, head: list[str], rows: list[list[Any]], numeric: list[bool]
     fields = Table(box=box.SIMPLE_HEAD)
     for name, is_numeric in zip(head, numeric or [False] * len(head), strict=True):
         fields.add_column(name, justify="right" if is_numeric else "left", no_wrap=True)
-    for row in rows:
-        fields.add_row(*map(_cell, row))
-    console = Console(width=10_000, color_system=None, force_terminal=False, markup=False, emoji=False, highlight=False)
+    texts = [list(map(_cell, row)) for row in rows]
+    for row in texts:
+        fields.add_row(*row)
+    plain: dict[str, Any] = dict.fromkeys(("force_terminal", "force_jupyter", "markup", "emoji", "highlight"), False)
+    console = Console(width=10_000, color_system=None, **plain)
     with console.capture() as capture:
         console.print(fields)
-    return "\n".join(line.rstrip() for line in [escape_controls(title), *capture.get().splitlines()] if line.strip())
+    title = escape_controls(title)
+    lines = [line.rstrip() for line in [title, *capture.get().splitlines()] if line.strip()]
+    return _display.text("\n".join(lines), _display.table(title, head, texts))
 
 
 def escape_controls(text: Any) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _torch, messages
+from jfed import _interrupts, _torch, messages
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""
@@ -203,7 +203,9 @@ class Briefly:
         """Does nothing; the frames of `contextlib` would stay in the traceback."""
 
     def __exit__(self, kind: Any, error: BaseException | None, frames: Any) -> None:
-        """Lets the error go on from the caller's line."""
+        """Lets the error go on from the caller's line, and an interrupt as one line."""
+        if isinstance(error, KeyboardInterrupt):
+            _interrupts.shorten(error)
         if isinstance(error, RefusedCode) and not os.environ.get("JFED_TRACEBACK"):
             error.__traceback__, error.__cause__ = None, None
             vars(error).pop("__notes__", None)  # JAX's, about the frames that it has removed

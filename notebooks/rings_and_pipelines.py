@@ -21,7 +21,6 @@ import functools
 
 import jax
 import jax.numpy as jnp
-import matplotlib.pyplot as plt
 import numpy as np
 import optax
 from flax import linen
@@ -125,13 +124,7 @@ tables = {
     "1F1B": schedules.one_f_one_b(4, 8),
     "interleaved": schedules.interleaved(4, 8, chunks=2),
 }
-plot.plot_schedule(
-    "schedules.png", {name: table[:3] for name, table in tables.items()}, title="4 devices, 8 microbatches"
-)
-plt.figure(figsize=(12, 6))
-plt.imshow(plt.imread("schedules.png"))
-plt.axis("off")
-plt.show()
+plot.plot_schedule({name: table[:3] for name, table in tables.items()}, title="4 devices, 8 microbatches")
 
 # %% [markdown]
 # `parallel.on_mesh` takes any of these as `schedule=`; see `docs/mesh.md`.

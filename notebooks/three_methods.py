@@ -16,7 +16,6 @@ if importlib.util.find_spec("jfed") is None:
     subprocess.run([sys.executable, "-m", "pip", "install", "-q", f"git+{URL}", "flax>=0.12.10"], check=True)
 
 # %%
-import matplotlib.pyplot as plt
 import optax
 
 from jfed import algorithms, data, run
@@ -45,19 +44,19 @@ methods = {"FedAvg": "fedavg", "SCAFFOLD": "scaffold", "ours": ours}
 result = run.compare(
     methods, "logistic_regression", train, test, partition="dirichlet:0.3", rounds=30, every=3, seeds=3, target=0.7
 )
-print(result)
+result.table()
 
 # %% [markdown]
 # ## Figure
 #
-# The file's ending chooses the format. The PDF fits one column of a paper.
+# Without a path, it is a matplotlib figure that you can edit. A file's ending chooses the format, and the PDF fits one
+# column of a paper.
 
 # %%
 print(result.figure(result.folder / "accuracy.pdf"))
-print(result.caption)
-plt.imshow(plt.imread(result.figure(result.folder / "accuracy.png")))
-plt.axis("off")
-plt.show()
+figure = result.figure()
+figure.axes[0].set_title("Fashion-MNIST", fontsize=8)
+figure
 
 # %% [markdown]
 # ## Table
@@ -66,7 +65,6 @@ plt.show()
 
 # %%
 result.table(result.folder / "accuracy.tex")
-print((result.folder / "accuracy.tex").read_text(encoding="utf-8"))
 
 # %% [markdown]
 # `docs/compare.md` shows settings, tuning, and the same comparison as one command.

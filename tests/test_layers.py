@@ -19,7 +19,9 @@ GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "m
 GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_reverse", "_training", "_user_code"}
 GROUND |= {
     "_axis",
+    "_display",
     "_hardware",
+    "_interrupts",
     "_machine",
     "_marks",
     "_moved",

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _machine, _validate
+from jfed import _cpu, _display, _machine, _validate
 from jfed.clients._choice import WIDTHS, suitable
 from jfed.clients._modelled_time import ends_in_lanes
 from jfed.clients.lanes import lanes, over_lanes
@@ -34,6 +34,7 @@ def in_use(steps: np.ndarray, width: int) -> float:
     return float(steps.sum() / max(max(ends_in_lanes(np.asarray(steps), width)) * width, 1))
 
 
+@_display.as_printed
 class Explanation(NamedTuple):
     """The table that `explain` measures; printing it shows its rows."""
 

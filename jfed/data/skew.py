@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from jfed import _display
 from jfed.core import Population
 from jfed.data._checks import check_labels, leaf_named, owned_rows
 
@@ -100,7 +101,7 @@ def table(measured: Skew) -> str:
             _line("label entropy, bits", measured.entropy[full], measured.mean_entropy),
             _line("label distance", measured.distance[full], measured.mean_distance),
         ]
-    return "\n".join([*lines, "(means of entropy and distance: clients weighted by their labels)"])
+    return _display.text("\n".join([*lines, "(means of entropy and distance: clients weighted by their labels)"]))
 
 
 def _line(name: str, values: np.ndarray, mean: float) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jfed import _hardware, _machine, _stopwatch, _validate, declare, messages, report
+from jfed import _hardware, _interrupts, _machine, _stopwatch, _validate, declare, messages, report
 from jfed._distributed import _processes
 from jfed._programs import _executables
 from jfed._storage import _files
@@ -318,7 +318,9 @@ def _compared(
             _stamped.draw(cells, whole.folder)
     if is_first:
         _local_only.hint(design, cells, [task.traced.tested for task in tasks.values()], whole.folder)
-    _running.run(whole, call, plans, runs)
+    advice = "" if isinstance(out, report.Run) else f"To continue, give out={str(whole.folder)!r} and resume=True."
+    with _interrupts.in_one_line(advice):
+        _running.run(whole, call, plans, runs)
     for place, run in runs.items() if workloads.sites is not None else ():
         with _doubts.kept(run.folder, writer=run.writer):
             workloads.sites.deliver(cells[place], run.folder, seeds)

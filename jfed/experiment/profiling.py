@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, clients, models
+from jfed import _display, _marks, clients, models
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
@@ -34,6 +34,7 @@ _INSTRUCTION = re.compile(r"\s*(?:ROOT )?%?(\S+) = .*? ([a-z][\w-]*)\(")
 _METADATA_IN_KEY = "jax_compilation_cache_include_metadata_in_key"
 
 
+@_display.as_printed
 class Profile(NamedTuple):
     """The seconds that one round spends in each of its parts; `print` shows them as a table.
 

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _torch, _validate, models, run, statistics, tree
+from jfed import _display, _torch, _validate, models, run, statistics, tree
 from jfed.core import Tree
 from jfed.experiment import options as _options
 from jfed.experiment.cell import Cell, initial
@@ -41,6 +41,7 @@ class Difference(NamedTuple):
     moved: float
 
 
+@_display.as_printed
 @dataclasses.dataclass(frozen=True)
 class Replay:
     """The result of `replay`, which prints as a verdict and a table of rounds.

@@ -13,7 +13,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,16 +21,18 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _marks, _validate, report
+from jfed import _display, _interrupts, _machine, _marks, _validate, report
 from jfed._distributed import _processes
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
+from jfed.report._cells import final_rows
 from jfed.report._numbers import at_edge, best_index, order_of
 from jfed.run.rounds import scan_rounds
 
 Evaluate = Callable[..., dict[str, jax.Array]]
 
 
+@_display.as_printed
 class Sweep(NamedTuple):
     """The curves and the final models of all settings and seeds, on the host."""
 
@@ -39,6 +41,9 @@ class Sweep(NamedTuple):
     curves: dict[str, np.ndarray]  # {metric: [S, K, P]}; [:, :, -1] is the end of the runs
     params: Tree  # the final models, leaves [S, K, ...]; () without `keep_params`
     programs: int  # how many times the program ran for all settings
+
+    def __str__(self) -> str:
+        return report.table("Results of the last round", final_rows(self.settings, self.curves))
 
 
 def sweep(
@@ -173,9 +178,10 @@ def sweep(
 
     # The CPU devices of a process share its memory.
     budget = memory or _machine.free_memory() / (devices if jax.default_backend() == "cpu" else 1)
-    each = _largest_chunk(lambda each: _bytes(program, each * devices), -(-len(settings) // devices), budget)
-    size = each * devices
-    (curves, spent), params = _run_chunks(program(size), size, table, inputs, len(settings), progress)
+    with _interrupts.in_one_line():
+        each = _largest_chunk(lambda each: _bytes(program, each * devices), -(-len(settings) // devices), budget)
+        size = each * devices
+        (curves, spent), params = _run_chunks(program(size), size, table, inputs, len(settings), progress)
     curves = {name: np.cumsum(x, 2, float) for name, x in spent.items()} | curves
     programs = -(-len(settings) // size)
     return Sweep(settings, np.arange(every, rounds + 1, every), curves, params, programs)
@@ -402,13 +408,8 @@ def sweep_table(
       0.1       0.85        0.07071   *
     """
     best = _best("sweep_table", result, metric, order)
-    rows: list[Mapping[str, Any]] = []
-    for i, setting in enumerate(result.settings):
-        row: dict[str, Any] = dict(setting)
-        for name, curve in result.curves.items():
-            row |= report.spread(f"final {name}" if name in setting else name, curve[i, :, -1])
-        rows.append(row | {"best": "*" if i == best else ""})
-    return report.table(title, rows)
+    rows = final_rows(result.settings, result.curves)
+    return report.table(title, [{**row, "best": "*" if i == best else ""} for i, row in enumerate(rows)])
 
 
 def _best(where: str, result: Sweep | report.Grid, metric: str, order: Callable | None) -> int | None:

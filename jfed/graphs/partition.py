@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate, data, messages
+from jfed import _display, _validate, data, messages
 from jfed.data._checks import numpy_generator
 from jfed.graphs._store import adjacency
 from jfed.graphs.graph import Graph
@@ -19,6 +19,7 @@ _MANY_EDGES = 200_000  # for networkx, which computes in Python
 _MOST_EDGES = 5_000_000
 
 
+@_display.as_printed
 class Cut(NamedTuple):
     """What a partition does to a graph; as a text it is a sentence.
 

@@ -1,7 +1,7 @@
 """Plots of training curves, results by client, communication graphs, all-reduces and pipelines.
 
-Each function writes a file to `path`, PDF, SVG or PNG by its ending, and creates its folder. A title has one line;
-labels of axes name the unit.
+Each function writes a file to `path`, PDF, SVG or PNG by its ending, and creates its folder. If `path` is None or left
+out, it returns a matplotlib figure that you can edit. A title has one line; labels of axes name the unit.
 
 The functions use matplotlib without its global state, so that they work in threads and without a screen. Titles,
 labels and names may hold formulas in matplotlib's mathtext, such as `$x^2$`; other dollar signs, as in "$5 or $6", are

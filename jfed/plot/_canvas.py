@@ -5,12 +5,12 @@ import functools
 import os
 import re
 import unicodedata
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
-from jfed import messages
+from jfed import _display, messages
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed._terminal import escape_controls
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # it is too faint on white; black comes last.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 """The colours of Okabe and Ito, which colour-blind readers can tell apart."""
+
+_Plot = TypeVar("_Plot", bound=Callable[..., Any])
 
 INK, GREY = "#222222", "#6B6B6B"
 _UNIT = re.compile(r", ([kMGT]i?B|[kMG]?bits?|bytes|nats|dB|m?s|h|[kM]?J)$")  # not "min", which may be a minimum
@@ -135,7 +137,7 @@ def add_legend(parent: "Axes | Figure", handles: Sequence[Any], names: Sequence[
 
 def titled_figure(title: str, size: tuple[float, float]) -> "Figure":
     """Makes an empty figure with a title, for panels; `size` is width and height in inches."""
-    from matplotlib.figure import Figure
+    from jfed.plot._figure import Figure
 
     figure = Figure(figsize=size, dpi=160, layout="constrained")
     as_written(figure.suptitle(title, x=0.02, ha="left", fontsize=13, fontweight="bold", color=INK))
@@ -144,7 +146,7 @@ def titled_figure(title: str, size: tuple[float, float]) -> "Figure":
 
 def canvas(title: str, xlabel: str, ylabel: str) -> tuple["Figure", "Axes"]:
     """Makes an empty plot in the common style."""
-    from matplotlib.figure import Figure
+    from jfed.plot._figure import Figure
 
     figure = Figure(figsize=(7.2, 4.3), dpi=160, layout="constrained")
     axes = figure.add_subplot()
@@ -199,12 +201,30 @@ def draw_band(axes: "Axes", x: np.ndarray, y: np.ndarray, **look: Any) -> Any:
     return axes.plot(x, mean, **look)[0]
 
 
-def save(figure: "Figure", path: str | os.PathLike, description: str = "") -> None:
-    """Writes the plot in the format that its ending names, or else as PNG, in the first process only."""
+def path_is_optional(plot: _Plot) -> _Plot:
+    """Lets a call leave out the first argument of a plot, its `path`, which is then None."""
+
+    @functools.wraps(plot)
+    def call(*arguments: Any, **options: Any) -> Any:
+        has_path = isinstance(arguments[0], str | os.PathLike | None) if arguments else False
+        return plot(*arguments, **options) if has_path or "path" in options else plot(None, *arguments, **options)
+
+    return cast(_Plot, call)
+
+
+def save(figure: Any, path: str | os.PathLike | None, description: str = "") -> Any:
+    """Writes a plot and returns its path, which a notebook shows as the plot; without a path it returns the figure."""
+    if path is None:
+        return figure
+    if not _processes.index():
+        _write(figure, path, description)
+    return _display.file(_files.stored(path), figure._repr_mimebundle_)
+
+
+def _write(figure: "Figure", path: str | os.PathLike, description: str) -> None:
+    """In the format that the ending names, or else as PNG."""
     import matplotlib
 
-    if _processes.index():
-        return
     path = _files.stored(path).absolute()
     if path.is_dir():
         raise ValueError(f"{path}: is a folder; name a file in it, such as {path / 'figure.pdf'}.")

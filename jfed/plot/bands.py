@@ -13,7 +13,7 @@ import numpy as np
 from jfed import _validate, messages
 from jfed._terminal import human_number
 from jfed.plot._canvas import COLOURS as COLOURS
-from jfed.plot._canvas import GREY, INK, as_written, draw_band, save, unit_in
+from jfed.plot._canvas import GREY, INK, as_written, draw_band, path_is_optional, save, unit_in
 from jfed.plot._fitting import fitted_legend, size_of, wrap
 from jfed.plot._legible import PALETTE, nest_dots, set_ticks, show_hidden
 
@@ -44,8 +44,9 @@ class _Legend(NamedTuple):
     heading: str
 
 
+@path_is_optional
 def plot_bands(
-    path: str | os.PathLike,
+    path: str | os.PathLike | None,
     panels: Mapping[str, Panel],
     *,
     xlabel: str,
@@ -61,11 +62,11 @@ def plot_bands(
     cost_text: Callable[[float], str] | None = None,
     key: bool | None = None,
     points: bool = False,
-) -> None:
+) -> Any:
     """Plots the mean over seeds of each curve in a band of one standard deviation, with a panel for each title.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       panels: `{title: Panel}`. The legend of a panel with a target says where each curve reaches it.
       xlabel: the label of the x axis.
       ylabel: the label of the y axis.
@@ -81,9 +82,13 @@ def plot_bands(
       cost_text: writes the x at which a curve reaches the target; by default three digits and the unit of `xlabel`.
       key: whether a note below the panels explains bands, lines and dots; by default it does unless `size` is given.
       points: whether a dot marks each point of a curve.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
+
+    from jfed.plot._figure import Figure
 
     _validate.at_least_one("plot_bands", "smooth", smooth, "1 leaves the curves as they are")
     if not panels or not all(panel.curves for panel in panels.values()):
@@ -139,7 +144,7 @@ def plot_bands(
         added += _KEY_ROW * len(rows)
     if size is None:
         figure.set_figheight(figure.get_figheight() + added)
-    save(figure, path, description)
+    return save(figure, path, description)
 
 
 def _look(place: int) -> dict[str, Any]:

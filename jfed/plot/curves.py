@@ -7,14 +7,27 @@ from typing import Any
 import numpy as np
 
 from jfed._terminal import human_number
-from jfed.plot._canvas import COLOURS, GREY, INK, add_legend, as_written, canvas, draw_band, label_ends, save, unit_in
+from jfed.plot._canvas import (
+    COLOURS,
+    GREY,
+    INK,
+    add_legend,
+    as_written,
+    canvas,
+    draw_band,
+    label_ends,
+    path_is_optional,
+    save,
+    unit_in,
+)
 from jfed.plot._legible import PALETTE, nest_dots, set_ticks, show_hidden
 
 _WORST, _OTHERS = "#444444", "#B8B8B8"  # of clients; colours are those of methods
 
 
+@path_is_optional
 def plot_curves(
-    path: str | os.PathLike,
+    path: str | os.PathLike | None,
     curves: Mapping[str, tuple[Any, Any]],
     *,
     xlabel: str,
@@ -24,7 +37,7 @@ def plot_curves(
     expected: Mapping[str, tuple[Any, Any]] | None = None,
     log_x: bool = False,
     log_y: bool = False,
-) -> None:
+) -> Any:
     """Plots curves, each labelled at its end, with optional dashed reference lines.
 
     `curves` are `{name: (x, y)}`, two sequences of equal length. With a row of y for each seed, their mean is drawn in
@@ -33,6 +46,8 @@ def plot_curves(
 
     `reference` is `{name: y}` of horizontal lines, for example `{"centralised 85.2 %": 85.2}`. Expected values,
     `expected={name of a curve: (x, y)}`, are dashed in the curve's colour.
+
+    It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not curves:
         raise ValueError("plot_curves(curves={}): needs at least one curve; check that the run logged any rows.")
@@ -79,21 +94,24 @@ def plot_curves(
     if key:
         figure.supxlabel(" ".join(key), fontsize=8, color=GREY)
     label_ends(axes, ends)
-    save(figure, path)
+    return save(figure, path)
 
 
+@path_is_optional
 def plot_points(
-    path: str | os.PathLike,
+    path: str | os.PathLike | None,
     groups: Mapping[str, Mapping[str, tuple[float, float]]],
     *,
     xlabel: str,
     ylabel: str,
     title: str,
     log_x: bool = False,
-) -> None:
+) -> Any:
     """Plots named points, with a colour and a marker for each group.
 
     `groups` are `{group: {point: (x, y)}}`.
+
+    It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not any(groups.values()):
         raise ValueError("plot_points(groups): needs at least one point; check that there are results.")
@@ -109,7 +127,7 @@ def plot_points(
     if len(groups) > 1:
         add_legend(axes, lines, [group for group, points in groups.items() if points])
     _name_points(figure, axes, [(name, at) for points in groups.values() for name, at in points.items()])
-    save(figure, path)
+    return save(figure, path)
 
 
 def _name_points(figure: Any, axes: Any, points: list[tuple[str, tuple[float, float]]]) -> None:
@@ -128,13 +146,16 @@ def _name_points(figure: Any, axes: Any, points: list[tuple[str, tuple[float, fl
         taken.append(box)
 
 
+@path_is_optional
 def plot_distribution(
-    path: str | os.PathLike, values: Any, *, xlabel: str, title: str, bins: int | str | np.ndarray = "auto"
-) -> None:
+    path: str | os.PathLike | None, values: Any, *, xlabel: str, title: str, bins: int | str | np.ndarray = "auto"
+) -> Any:
     """Plots a histogram of one number per client, and marks the mean and the worst tenth.
 
     `values` [C] are, for example, the clients' accuracies; higher is better, and NaNs are left out. `bins` is a number
     of bars, their edges, or a rule of `numpy.histogram_bin_edges`.
+
+    It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     values = np.asarray(values, float).ravel()
     values = values[np.isfinite(values)]
@@ -177,22 +198,25 @@ def plot_distribution(
             fontsize=10,
             bbox={"facecolor": "white", "edgecolor": "none", "pad": 1},
         )
-    save(figure, path)
+    return save(figure, path)
 
 
+@path_is_optional
 def plot_bars(
-    path: str | os.PathLike,
+    path: str | os.PathLike | None,
     groups: Mapping[str, Mapping[str, Any]],
     *,
     ylabel: str,
     title: str,
     xlabel: str = "",
     low: float | None = None,
-) -> None:
+) -> Any:
     """Plots a bar for each number, with the bars of a category side by side.
 
     `groups` are `{series: {category: value}}`; several values, such as those of seeds, make a bar of their mean with a
     line of their standard deviation. The axis begins at `low`: by default 0, or the lowest value if it is negative.
+
+    It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not any(groups.values()):
         raise ValueError("plot_bars(groups): needs at least one value; check that there are results.")
@@ -214,4 +238,4 @@ def plot_bars(
     axes.axhline(0, color="#B0B0B0", linewidth=0.8)
     if len(groups) > 1:
         add_legend(axes, bars, list(groups))
-    save(figure, path)
+    return save(figure, path)

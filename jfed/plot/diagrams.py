@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed.plot._canvas import COLOURS, GREY, INK, add_legend, as_written, save, titled_figure
+from jfed.plot._canvas import COLOURS, GREY, INK, add_legend, as_written, path_is_optional, save, titled_figure
 
 
 class Graph(NamedTuple):
@@ -30,17 +30,21 @@ def circle(n: int) -> np.ndarray:
     return np.stack([np.sin(angle), np.cos(angle)], axis=1)
 
 
-def plot_graphs(path: str | os.PathLike, graphs: Mapping[str, Graph], *, title: str, across: int = 6) -> None:
+@path_is_optional
+def plot_graphs(path: str | os.PathLike | None, graphs: Mapping[str, Graph], *, title: str, across: int = 6) -> Any:
     """Plots communication graphs, one per panel.
 
     A line joins two peers that receive from each other; an arrow points to a peer that only receives. An edge is bent
     if it would cross another peer or cover an edge of an earlier round.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       graphs: `{name: Graph}`, with the edges and the positions of the peers.
       title: the title of the plot, one line.
       across: the number of panels in a row.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     from matplotlib.lines import Line2D
 
@@ -65,7 +69,7 @@ def plot_graphs(path: str | os.PathLike, graphs: Mapping[str, Graph], *, title: 
     if most > 1:
         lines = [Line2D([], [], color=COLOURS[r % len(COLOURS)], label=f"round {r + 1}") for r in range(most)]
         figure.legend(handles=lines, loc="outside lower left", ncols=most, frameon=False, fontsize=9)
-    save(figure, path)
+    return save(figure, path)
 
 
 def _draw_graph(axes: Any, name: str, graph: Graph) -> None:
@@ -115,13 +119,17 @@ class Chunks(NamedTuple):
     messages: Sequence[tuple[int, int, int]]  # (sender, receiver, chunk)
 
 
-def plot_chunks(path: str | os.PathLike, phases: Mapping[str, Mapping[str, Chunks]], *, title: str) -> None:
+@path_is_optional
+def plot_chunks(path: str | os.PathLike | None, phases: Mapping[str, Mapping[str, Chunks]], *, title: str) -> Any:
     """Plots the chunks of an all-reduce on every device, with a panel for each step and an arrow for each message.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       phases: `{phase: {step: Chunks}}`, the chunks after each step. Each phase starts a new row of panels.
       title: the title of the plot, one line.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     titled = [[(f"{phase}: {name}", step) for name, step in named.items()] for phase, named in phases.items()]
     steps = [panel for panels in titled for panel in panels]
@@ -150,7 +158,7 @@ def plot_chunks(path: str | os.PathLike, phases: Mapping[str, Mapping[str, Chunk
     for axes in grid[-1]:
         axes.set_xlabel("chunk", fontsize=10, color=INK)
     _chunks_legend(figure, most)
-    save(figure, path)
+    return save(figure, path)
 
 
 def _draw_chunks(axes: Any, name: str, step: Chunks, most: int) -> None:
@@ -206,22 +214,26 @@ def _paler(colour: str, share: float) -> Any:
     return tuple(c + share * (1 - c) for c in to_rgb(colour))
 
 
+@path_is_optional
 def plot_schedule(
-    path: str | os.PathLike,
+    path: str | os.PathLike | None,
     schedules: Mapping[str, tuple[Any, Any, Any]],
     *,
     title: str,
     names: Sequence[str] = ("idle", "forward", "backward", "input gradient", "weight gradient"),
     lasts: Sequence[float] = (0.0, 1.0, 1.0, 1.0, 1.0),
-) -> None:
+) -> Any:
     """Plots pipeline schedules: a panel for each schedule, a line for each device, and the microbatches as numbers.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       schedules: `{name: (op, chunk, microbatch)}`, each [ticks, devices]; op 0 is idle. Later chunks are paler.
       title: the title of the plot, one line.
       names: the name of each op, by its number.
       lasts: the duration of each op, by its number; a tick takes as long as its slowest op.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     from matplotlib.patches import Patch
 
@@ -249,7 +261,7 @@ def plot_schedule(
     seen = sorted({int(op) for three in tables.values() for op in np.unique(three[0])} - {0})
     patches = [Patch(facecolor=COLOURS[op - 1]) for op in seen]
     add_legend(figure, patches, [names[op] for op in seen], loc="outside lower left", ncols=len(seen))
-    save(figure, path)
+    return save(figure, path)
 
 
 def _draw_schedule(axes: Any, name: str, tables: Sequence[Any], lasts: Any, scale: float) -> None:
@@ -277,16 +289,24 @@ def _draw_schedule(axes: Any, name: str, tables: Sequence[Any], lasts: Any, scal
         axes.text(*at, str(microbatch[tick, device] + 1), **look)
 
 
+@path_is_optional
 def plot_images(
-    path: str | os.PathLike, rows: Mapping[str, Any], *, title: str, captions: Mapping[str, Sequence[str]] | None = None
-) -> None:
+    path: str | os.PathLike | None,
+    rows: Mapping[str, Any],
+    *,
+    title: str,
+    captions: Mapping[str, Sequence[str]] | None = None,
+) -> Any:
     """Plots rows of images, each with a name on its left and captions below its images.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       rows: `{name: images}`, [B, height, width] or [B, height, width, channels], with values in [0, 1].
       title: the title of the plot, one line.
       captions: `{name of a row: a caption for each image}`.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not rows:
         raise ValueError("plot_images(rows={}): needs at least one row; check that there are results.")
@@ -302,4 +322,4 @@ def plot_images(
             axes.imshow(image.squeeze(-1) if image.shape[-1:] == (1,) else image, cmap="gray", vmin=0, vmax=1)
             place = {"transform": axes.transAxes, "ha": "center", "va": "top"}
             as_written(axes.text(0.5, -0.03, caption, fontsize=8, color=GREY, **place))
-    save(figure, path)
+    return save(figure, path)

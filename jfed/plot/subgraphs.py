@@ -7,20 +7,24 @@ from typing import Any
 
 import numpy as np
 
-from jfed.plot._canvas import COLOURS, GREY, INK, as_written, save, titled_figure
+from jfed.plot._canvas import COLOURS, GREY, INK, as_written, path_is_optional, save, titled_figure
 
 _MOST_EDGES = 20_000  # that are drawn
 _GOLDEN_ANGLE = math.pi * (3 - math.sqrt(5))
 
 
-def plot_subgraphs(path: str | os.PathLike, graph: Any, owners: Mapping[str, Any], *, title: str) -> None:
+@path_is_optional
+def plot_subgraphs(path: str | os.PathLike | None, graph: Any, owners: Mapping[str, Any], *, title: str) -> Any:
     """Plots partitions of a graph: each client is a disc of nodes, coloured by class, and lines are the cut edges.
 
     Args:
-      path: the file to write, whose folder is created. Its suffix chooses the format, by default PNG.
+      path: the file to write, or none. Its folder is created, and its suffix chooses the format, by default PNG.
       graph: a `graphs.Graph`. Of more than 20,000 edges an even sample is drawn, and colours repeat after 7 classes.
       owners: `{name: the client of each node}`, a panel each.
       title: the title of the plot, one line.
+
+    Returns:
+      The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     from matplotlib.collections import LineCollection
 
@@ -42,7 +46,7 @@ def plot_subgraphs(path: str | os.PathLike, graph: Any, owners: Mapping[str, Any
         axes.spines[:].set_visible(False)
         as_written(axes.set_title(name, loc="center", fontsize=10, color=INK))
         axes.set_xlabel(f"{lost.edges:,} of {lost.of:,} edges are cut", fontsize=9, color=INK)
-    save(figure, path)
+    return save(figure, path)
 
 
 def _positions(owner: np.ndarray, classes: np.ndarray) -> tuple[np.ndarray, float]:

@@ -3,10 +3,9 @@
 import dataclasses
 import os
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from jfed import _validate, plot
+from jfed import _display, _validate, plot
 from jfed._storage import _files
 from jfed.report import _columns, _doubts, _figures, _tables
 from jfed.report._cells import Plan, key_of
@@ -81,7 +80,7 @@ def attack_table(
                 labels = group.words.of_cells([keys[place] for place in places])
                 parts.append((labels, column, f"Setting: {setting}." * bool(others)))
     captions = [caption for _, _, caption in parts[:-1]] + [f"{parts[-1][2]} {result.description}".strip()]
-    text = "\n\n".join(
+    text = _display.joined(
         _tables.written(style, keys, [column], caption, _doubts.joined_lines(result.warnings))
         for (keys, column, _), caption in zip(parts, captions, strict=True)
     )
@@ -109,16 +108,16 @@ def by_attack(result: "Comparison") -> dict[str, "Comparison"]:
     return {others: _relabelled(result, keys, words) for others, keys in groups.items()}
 
 
-def plot_durability(result: "Comparison", path: str | os.PathLike, **look: Any) -> Path:
+def plot_durability(result: "Comparison", path: str | os.PathLike | None = None, **look: Any) -> Any:
     """Plots how long backdoors last: the success rate over the rounds since the attack has ended.
 
     Args:
       result: a comparison with an `attack_end` before its last round.
-      path: a PDF, SVG or PNG file.
+      path: a PDF, SVG or PNG file, if any.
       **look: arguments of `plot.plot_bands`, such as `smooth` and `size`.
 
     Returns:
-      The path. The figure has a panel for each setting and a curve for each row of `by_defence`.
+      The path, or without one the figure. It has a panel for each setting and a curve for each row of `by_defence`.
     """
     result = by_defence(result)
     ends = _columns.attack_ends(result)

@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jfed import _display
 from jfed._storage import _files
+from jfed._terminal import table
 from jfed.report._folder import _flat, rows
-from jfed.report._numbers import diverged_from
+from jfed.report._numbers import diverged_from, spread
 
 _Row = dict[str, Any]
 
@@ -38,6 +40,7 @@ class Cell(NamedTuple):
     diverged_at: np.ndarray | None = None  # [K], the round from which a seed has diverged, or infinity
 
 
+@_display.as_printed
 class Grid(NamedTuple):
     """All runs of a method's `grid`; `run.best_setting`, `quickest_setting` and `sweep_table` take it as a sweep."""
 
@@ -45,6 +48,9 @@ class Grid(NamedTuple):
     rounds: np.ndarray  # [P]
     curves: dict[str, np.ndarray]  # [S, K, P] for each metric and cost
     seconds: np.ndarray  # [K], wall time of all settings
+
+    def __str__(self) -> str:
+        return table("Results of the last round", final_rows(self.settings, self.curves))
 
 
 class Plan(NamedTuple):
@@ -66,6 +72,17 @@ class _Seed(NamedTuple):
     number: int
     rows: list[_Row]
     summary: _Row
+
+
+def final_rows(settings: Sequence[Mapping[str, Any]], curves: Mapping[str, np.ndarray]) -> list[Mapping[str, Any]]:
+    """A row for each setting, with mean and deviation over seeds of the last point of each of the curves [S, K, P]."""
+    found: list[Mapping[str, Any]] = []
+    for i, setting in enumerate(settings):
+        row = dict(setting)
+        for name, curve in curves.items():
+            row |= spread(f"final {name}" if name in setting else name, curve[i, :, -1])
+        found.append(row)
+    return found
 
 
 def key_of(cell: Cell | Plan) -> tuple[str, str]:

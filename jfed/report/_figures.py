@@ -22,18 +22,18 @@ _UNITS = {"round": "rounds", "gradient_calls": "gradient calls"} | {f"bits_{x}":
 
 
 def draw(
-    result: "Comparison", path: str | os.PathLike, panels: Mapping[str, plot.Panel], look: Mapping[str, Any]
-) -> Path:
+    result: "Comparison", path: str | os.PathLike | None, panels: Mapping[str, plot.Panel], look: Mapping[str, Any]
+) -> Any:
     """Plots panels in the words and the colours of a comparison.
 
     Args:
       result: the comparison, whose methods have the colours of their places in it.
-      path: the file to write.
+      path: the file to write, if any.
       panels: by setting or another title, with curves by method.
       look: arguments of `plot.plot_bands`.
 
     Returns:
-      The path of the file.
+      The path of the file, or without one the figure.
     """
     keys = _columns.keys_of(result)
     shown = result.words.of_cells(keys)
@@ -48,8 +48,11 @@ def draw(
     }
     order = [methods.get(label, label) for label in look.get("order", methods)]
     in_words = {"order": order, "marks": renamed(look.get("marks"), settings)}
-    arguments, path = {"description": result.description, **look, **in_words}, _files.stored(path)
-    key = _key(path.suffix, panels, arguments) if _are_kept.get() else None
+    arguments = {"description": result.description, **look, **in_words}
+    if path is None or not _are_kept.get():
+        return plot.plot_bands(path, panels, **arguments)
+    path = _files.stored(path)
+    key = _key(path.suffix, panels, arguments)
     if key is not None and (content := _cache.read(key)) is not None:
         _files.write(path, content)
         return path
@@ -60,6 +63,17 @@ def draw(
     if key is not None and not caught:
         _cache.write(key, path.read_bytes())
     return path
+
+
+def as_html(result: "Comparison") -> str:
+    """The usual figure of a comparison as an image; empty if its metric has no curve."""
+    if any(
+        cell.curves[result.metric].shape != cell.curves["round"].shape
+        for cell in _columns.having(result, result.metric)
+    ):
+        return ""
+    image, about = (part["image/png"] for part in result.figure()._repr_mimebundle_())
+    return f'<img alt="The curves of the comparison" width="{about["width"]}" src="data:image/png;base64,{image}">'
 
 
 @contextlib.contextmanager

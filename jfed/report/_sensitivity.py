@@ -5,7 +5,6 @@ import math
 import os
 import re
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -40,18 +39,20 @@ def varied(result: "Comparison", fewest: int) -> list[str]:
     return [name for name in names if any(len(own) >= fewest for one in panels[name] for own in one.values())]
 
 
-def figure(result: "Comparison", path: str | os.PathLike, metric: str, option: str, look: Mapping[str, Any]) -> Path:
+def figure(
+    result: "Comparison", path: str | os.PathLike | None, metric: str, option: str, look: Mapping[str, Any]
+) -> Any:
     """Plots a metric over an option, with a panel for each combination of the other values of the settings.
 
     Args:
       result: the comparison, with only the cells to draw.
-      path: the file to write.
+      path: the file to write, if any.
       metric: the column on the y axis.
       option: one of `varied`.
       look: arguments of `plot.plot_bands`.
 
     Returns:
-      The path of the file.
+      The path of the file, or without one the figure.
     """
     panels = _panels(result, option, metric)
     places = [place for plan in result.plans if (place := _place(_values(plan).get(option)))]
@@ -62,19 +63,23 @@ def figure(result: "Comparison", path: str | os.PathLike, metric: str, option: s
 
 
 def draw(
-    result: "Comparison", path: str | os.PathLike, panels: Mapping[str, Points], metric: str, look: Mapping[str, Any]
-) -> Path:
+    result: "Comparison",
+    path: str | os.PathLike | None,
+    panels: Mapping[str, Points],
+    metric: str,
+    look: Mapping[str, Any],
+) -> Any:
     """Plots the final results of some cells as points.
 
     Args:
       result: the comparison.
-      path: the file to write.
+      path: the file to write, if any.
       panels: by title.
       metric: the column on the y axis.
       look: arguments of `plot.plot_bands`, with `xlabel`.
 
     Returns:
-      The path of the file.
+      The path of the file, or without one the figure.
     """
     label, factor = label_of(result, metric)
     drawn = {}

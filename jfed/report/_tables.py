@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jfed import _display
 from jfed._storage import _files
 from jfed._terminal import decimals_for, escape_controls, grid
 from jfed.report._latex import latex
@@ -121,7 +122,7 @@ def written(
 ) -> str:
     """The table of `cells`, pairs of method and setting, in a style of `style_of` or as "html"."""
     if style == "csv":
-        return _csv(cells, columns)
+        return _display.text(_csv(cells, columns))
     methods, settings = (list(dict.fromkeys(names)) for names in zip(*cells, strict=True))
     fields = [entries(cells, column) for column in columns]
     marked = [column for column, own in zip(columns, fields, strict=True) if any(entry.best for entry in own)]
@@ -146,10 +147,11 @@ def written(
     head, groups = ([_one_line(title) for title in titles] for titles in (head, groups))
     layout = _Layout(head if groups else told_apart(head), body, labels, caption, groups, first_difference)
     below = list(map(_one_line, warnings))
-    if style == "text":
-        return "\n".join([_text(layout), *below])
-    layout = layout._replace(caption=" ".join([caption, *below]))
-    return {"markdown": _markdown, "latex": _latex, "html": _html}[style](layout)
+    whole = layout._replace(caption=" ".join([caption, *below]))
+    if style in ("text", "markdown"):
+        plain = "\n".join([_text(layout), *below]) if style == "text" else _markdown(whole)
+        return _display.text(plain, _display.without_formulas(_html(whole)))
+    return _display.text(_latex(whole)) if style == "latex" else _html(whole)
 
 
 def _grouped(settings: Sequence[str], style: str) -> tuple[list[str], list[str]]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from jfed import _validate, messages, plot
+from jfed import _display, _validate, messages, plot
 from jfed._storage import _files, _formats
 from jfed.messages import Doubt
 from jfed.report import (
@@ -64,7 +64,7 @@ class Best(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class Comparison:
-    """The results of `run.compare`; printing it shows the table.
+    """The results of `run.compare`; printing it shows the table, and a notebook shows figure and table.
 
     `result["fedavg"]`, or `result["fedavg", setting]`, has the curves of a method: [K, P] for each column of the
     metrics, and [K, 1] for results of a run's end. `final`, `best` and `to_target` give one number for each seed. A
@@ -100,7 +100,10 @@ class Comparison:
         return self.cell(*((key,) if isinstance(key, str) else key)).curves
 
     def __repr__(self) -> str:
-        return self.table()
+        return str(self.table())
+
+    def _repr_html_(self) -> str:
+        return f"{_figures.as_html(self)}{_display.html_of(self.table())}"
 
     @property
     def folder(self) -> Path:
@@ -293,21 +296,21 @@ class Comparison:
 
     def figure(
         self,
-        path: str | os.PathLike,
+        path: str | os.PathLike | None = None,
         *,
         metric: str | None = None,
         x: str = "round",
         settings: Sequence[str] | None = None,
         methods: Sequence[str] | None = None,
         **look: "Unpack[Look]",
-    ) -> Path:
+    ) -> Any:
         """Plots mean and band of a `metric` over `x`, such as `"bytes_up"`, with a panel for each of the `settings`.
 
         The file's description is the caption. A curve ends where one of its seeds diverges, and the legend says so.
         A method has the same colour in all figures of the comparison and on its page.
 
         Args:
-          path: the file to write, whose suffix chooses PDF, SVG or PNG.
+          path: the file to write, if any, whose suffix chooses PDF, SVG or PNG.
           metric: the column on the y axis; by default the comparison's metric.
           x: the column on the x axis. Or an option whose values are settings, such as "mu", or "partition" for
             "dirichlet:0.1" and "dirichlet:1"; each point is then a `final` result.
@@ -316,7 +319,7 @@ class Comparison:
           **look: arguments of `plot.plot_bands`, such as `log_x`, `smooth`, `size` and `ylim`.
 
         Returns:
-          The path of the file.
+          The path, or without one a matplotlib figure that you can edit. A notebook shows both as the figure.
         """
         metric = metric or self.metric
         if not any(x in cell.curves for cell in self.cells) and x in _sensitivity.varied(self, fewest=1):
@@ -388,7 +391,7 @@ class Comparison:
             or else in the first column, corrected for the number of these differences.
 
         Returns:
-          The table with its caption; CSV has none.
+          The table with its caption; CSV has none. A notebook shows text and Markdown as a formatted table.
         """
         style = _tables.style_of(path, style)
         text = _layout.table(
@@ -461,6 +464,11 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
     """
     folder = _files.stored(folder).absolute()
     if not (folder / "cells.json").is_file():
+        if (folder / "experiments.json").is_file() and (first := min(folder.glob("*/cells.json"), default=None)):
+            raise ValueError(
+                f"read_comparison({folder}): it holds several experiments. Give the folder of one, such as "
+                f"{first.parent}, or see all by report.write_page."
+            )
         raise ValueError(f"read_comparison({folder}): holds no comparison; give the folder `out` of run.compare.")
     _formats.check_file(folder / "cells.json", _formats.COMPARISON)
     try:

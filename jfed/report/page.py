@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed import _display, _validate
 from jfed._storage import _files
 from jfed._terminal import escape_controls
 from jfed.plot._legible import PALETTE
@@ -32,6 +32,7 @@ _Folders = Sequence[_Path | tuple[str, _Path]] | Mapping[str, _Path]
 
 _HERE = Path(__file__).parent
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+_FRAME = '<div><iframe sandbox="allow-scripts" style="width:100%;height:80vh;border:0" srcdoc="{}"></iframe></div>'
 _PLOTS = 4_000_000  # bytes of plots that a page may hold
 _IMAGES = {".png": "image/png", ".svg": "image/svg+xml"}
 _MANY = 8  # of more runs, only the best have a card, and outside a comparison a colour
@@ -48,7 +49,7 @@ def write_page(folders: _Folders, path: _Path | None = None) -> Path:
     `folders` are run folders, those of experiments with seeds or cells, or those of comparisons. Runs are named by the
     settings in which they differ, unless a dict or pairs name them: `{"ours": "runs/a", "fedavg": "runs/b"}`. Returns
     the `path` of the HTML file, by default `report.html` in the first folder. The page of the single folder of a file
-    with `experiments` has their tables and figures.
+    with `experiments` has their tables and figures. A notebook shows the path as the page.
 
     A sortable table lists the runs. The methods of a comparison have the colours of its figure; of more than eight
     other runs, the best eight have a colour. The label distributions are those of the first seed, for at most 100
@@ -95,7 +96,7 @@ def _saved(path: Path, page: str) -> Path:
         _files.write(path, page)
     except OSError as error:
         raise ValueError(f"write_page({path}): cannot be written ({error.strerror}); name another --out.") from error
-    return path
+    return _display.file(path, lambda: ({"text/html": _FRAME.format(html.escape(page))}, {}))
 
 
 def _page(folders: Sequence[Folder], reload: float | None) -> str:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, messages, report
+from jfed import _display, _machine, messages, report
 from jfed._storage import _files
 from jfed._training import _choices
 from jfed.core import Tree
@@ -24,6 +24,7 @@ from jfed.experiment.options import OPTIONS
 _AGREES = "agrees"
 
 
+@_display.as_printed
 class Checked(NamedTuple):
     """What `check` has found; `print` shows it as tables.
 
@@ -49,7 +50,7 @@ class Checked(NamedTuple):
         """The tables."""
         titles = f"Programs on {self.about['devices']}, against the CPU", "A round of your model"
         tables: Any = zip(titles, (self.programs, self.trials), strict=True)
-        return "\n\n".join([*(report.table(title, rows) for title, rows in tables if rows), self.closing])
+        return _display.joined([*(report.table(title, rows) for title, rows in tables if rows), self.closing])
 
 
 def check(

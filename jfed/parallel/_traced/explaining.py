@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _terminal
+from jfed import _display, _terminal
 from jfed._programs import _memory
 from jfed._training import _declaration
 from jfed.core import Algorithm, Tree
@@ -22,6 +22,7 @@ from jfed.tree import nbytes
 _LONGEST_LIST = 3  # of names in a sentence
 
 
+@_display.as_printed
 class MeshPlan(NamedTuple):
     """What `on_mesh` does with a model; `print` shows it as tables.
 
@@ -76,7 +77,7 @@ class MeshPlan(NamedTuple):
             "Memory of a device; the compiler usually needs less for activations": [memory],
             "A device sends in a step": [sent] if sent else [],
         }
-        return "\n\n".join([*(_terminal.table(title, rows) for title, rows in tables.items() if rows), *self.notes])
+        return _display.joined([*(_terminal.table(title, rows) for title, rows in tables.items() if rows), *self.notes])
 
     def _alike(self) -> list[dict[str, Any]]:
         """One row for the parameters whose rows differ only in the numbers in their names, and in their devices."""
