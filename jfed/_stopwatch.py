@@ -12,6 +12,8 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
+from jfed import _status_line
+
 ACTIVITIES = ("starting", "reading", "converting", "checking", "compiling", "training", "saving")
 _PATIENCE = 1.5  # seconds of silence, after which the current activity is named
 
@@ -38,6 +40,11 @@ class Stopwatch:
         now = time.monotonic()
         self._seconds[self.stack[-1][0]] += now - self._since  # type: ignore[assignment]
         self._since = now
+
+    def clear(self) -> None:
+        """Sets all times to zero."""
+        self.lap()
+        self._seconds.clear()
 
     def say_if_long(self) -> None:
         """Names the current activity, once, if the user has heard of none for a while."""
@@ -68,7 +75,8 @@ def running(first: float = _PATIENCE) -> Iterator[Stopwatch]:
         thread.start()
     before = _running.set(watch)
     try:
-        yield watch
+        with _status_line.ticking(lambda: " ".join(watch.stack[-1]).strip()):
+            yield watch
     finally:
         _running.reset(before)
         has_ended.set()
@@ -94,6 +102,12 @@ def seconds_of(activity: str) -> float:
     """The time that the running stopwatch has counted for an activity; 0 if none runs."""
     watch = _running.get()
     return 0.0 if watch is None else watch.seconds().get(activity, 0.0)
+
+
+def start_over() -> None:
+    """Forgets the times so far, so that the next `summary` has only those of the next experiment."""
+    if (watch := _running.get()) is not None:
+        watch.clear()
 
 
 def summary() -> str:

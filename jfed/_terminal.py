@@ -32,7 +32,6 @@ def progress(
     """
     _validate.positive("progress", "total", total, "give the number of rounds")
     from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
     console = Console(stderr=True)
     if console.is_jupyter:
@@ -40,9 +39,8 @@ def progress(
     else:
         live = writer and console.is_terminal and not console.is_dumb_terminal
     description = escape_controls(description)
-    words = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[status]}")]
-    bar = Progress(words[0], BarColumn(), MofNCompleteColumn(), words[1], console=console) if live else None
-    task = bar.add_task(description, total=total, completed=start, status="") if bar else None
+    bar, room = _bar(console, description, total) if live else (None, 0)
+    task = bar.add_task("", total=total, completed=start, status="") if bar else None
     done, shown = start, -math.inf
     seen = deque([(_clock(), start)], maxlen=50)  # recent times, for a rate that follows changes
 
@@ -54,16 +52,38 @@ def progress(
             return
         shown = now
         rate = (done - seen[0][1]) / max(seen[-1][0] - seen[0][0], 1e-9)
-        left = f"{human_seconds((total - done) / rate)} left" if rate > 0 and done < total else ""
-        texts = [f"{rate:.3g} {unit}/s", left, *(f"{name} {_cell(value)}" for name, value in metrics.items())]
-        status = escape_controls(" · ".join(filter(None, texts)))
+        left = (total - done) / rate if rate > 0 else 0
+        texts = [f"{rate:.3g} {unit}/s", f"{human_seconds(left)} left" * (left >= 1)]
+        texts = [escape_controls(x) for x in (*texts, *(f"{name} {_cell(x)}" for name, x in metrics.items()))]
         if bar:
-            bar.update(task, completed=done, status=status)
+            bar.update(task, completed=done, status=_status(texts, room))
         else:
-            print(f"{description} {done}/{total} {unit} · {status}", file=sys.stderr, flush=True)
+            print(f"{description} {done}/{total} {unit} · {_status(texts, math.inf)}", file=sys.stderr, flush=True)
 
     with bar or contextlib.nullcontext():
         yield advance
+
+
+def _bar(console: Any, description: str, total: int) -> tuple[Any, int]:
+    """A bar with its count and its time, for which a long description loses its middle; and the columns left."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+    half, width = console.width // 5, console.width // 8
+    if len(description) > 2 * half + 1:
+        description = f"{description[:half]}…{description[len(description) - half :]}"
+    title = TextColumn(description.replace("{", "{{").replace("}", "}}"), markup=False)
+    status = TextColumn("{task.fields[status]}", markup=False)
+    bar = Progress(title, BarColumn(width), MofNCompleteColumn(), TimeElapsedColumn(), status, console=console)
+    return bar, console.width - width - len(f"{description}  {total}/{total} 0:00:00 ")
+
+
+def _status(texts: list[str], room: float) -> str:
+    """Joins the rate, the time left and the metrics. For room, the rate goes first, and the last metric last."""
+    for place in (0, *range(2, len(texts) - 1), 1, -1):
+        if len(" · ".join(filter(None, texts))) <= room:
+            break
+        texts[place] = ""
+    return " · ".join(filter(None, texts))
 
 
 def _clock() -> float:

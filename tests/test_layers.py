@@ -28,6 +28,7 @@ GROUND |= {
     "_noise",
     "_origins",
     "_sizes",
+    "_status_line",
     "_stopwatch",
     "_tangents",
     "_torch",
@@ -73,7 +74,10 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {room: DOORS | {"experiment", "report", "_distributed", "_machine", "_stopwatch"} for room in DOORS}
+    | {
+        room: DOORS | {"experiment", "report", "_distributed", "_machine", "_status_line", "_stopwatch"}
+        for room in DOORS
+    }
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 

@@ -295,7 +295,7 @@ def test_progress_off_a_terminal_is_plain_lines_on_stderr(capsys):
     assert captured.out == "" and "\x1b" not in captured.err and "\r" not in captured.err
     lines = captured.err.splitlines()
     assert [line.split(" rounds")[0] for line in lines] == ["FedAvg 10/30", "FedAvg 20/30", "FedAvg 30/30"]
-    assert re.fullmatch(r"FedAvg 10/30 rounds · \S+ rounds/s · .* left · loss 0.5", lines[0])
+    assert re.fullmatch(r"FedAvg 10/30 rounds · \S+ rounds/s( · \S+ s left)? · loss 0.5", lines[0])
 
 
 def test_progress_off_a_terminal_keeps_to_the_first_and_last_line_of_a_short_loop(capsys):
