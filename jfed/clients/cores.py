@@ -86,7 +86,7 @@ def by_default() -> ClientMap:
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
         if _machine.on_accelerator():
             schedule = schedules(work, shared, clients)[0]
-            _say(f"clients.{schedule}")
+            _say(f"Clients train {schedule.width} at a time", f"clients.{schedule}")
             meshes = _meshes_of((shared, clients))
             if any(map(_machine.is_beside_accelerators, meshes)):
                 _say_how_to_leave_the_cpu()
@@ -98,8 +98,11 @@ def by_default() -> ClientMap:
         if jax.local_device_count() > 1:
             cores, width = 1, 16
         client_map = lanes(width) if cores == 1 else on_cores(lanes(width), cores)
-        if (cores, width) != (1, 16):
-            _say(f"clients.lanes({width})" if cores == 1 else f"clients.on_cores(clients.lanes({width}), {cores})")
+        words, choice = f"Clients train {width} at a time", f"clients.lanes({width})"
+        if cores > 1:
+            _say(f"{words} on each of {cores} cores", f"clients.on_cores({choice}, {cores})")
+        elif width != 16:
+            _say(words, choice)
         return client_map(work, shared, clients)
 
     return map_fn
@@ -130,6 +133,6 @@ def _say_how_to_use(devices: int) -> None:
 
 
 @functools.cache
-def _say(choice: str) -> None:
+def _say(words: str, choice: str) -> None:
     if jax.process_index() == 0:
-        messages.note(f"client_map={choice}, chosen for this model and machine")
+        messages.note(f"{words}, which suits this model and machine (client_map={choice}).")

@@ -43,7 +43,8 @@ def default(monkeypatch, capsys):
     ],
 )
 def test_lanes_are_as_many_as_fit_the_cache_and_have_clients(default, size, count, choice):
-    printed = f"jfed: client_map=clients.{choice}, chosen for this model and machine\n"
+    words = f"Clients train {choice.split('(')[2].split(')')[0]} at a time on each of 4 cores"
+    printed = f"jfed: {words}, which suits this model and machine (client_map=clients.{choice}).\n"
     assert default(size, count) == (choice, printed)
     assert default(size, count) == (choice, "")  # printed once
 
@@ -68,7 +69,7 @@ def test_widths_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size
 def test_several_processes_agree_whatever_their_cores(default, monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     choice, printed = default(100_000, 8)
-    assert choice == "lanes(1)" and "client_map=clients.lanes(1)," in printed
+    assert choice == "lanes(1)" and "(client_map=clients.lanes(1))" in printed
 
 
 def test_an_automatic_width_goes_by_the_model_and_the_cohort():

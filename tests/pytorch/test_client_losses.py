@@ -215,12 +215,15 @@ def test_the_batch_has_its_indices_and_its_step():
     assert_same_state(stepped(module, loss, 5, begin=lambda got, client: (got, targets)), wanted)
 
 
-def test_a_shape_that_depends_on_labels_is_refused_with_its_fix():
+@pytest.mark.parametrize("index", [lambda y: y > 0, lambda y: torch.where(y > 0)[0]], ids=["mask", "where"])
+def test_a_shape_that_depends_on_labels_is_refused_with_its_fix_and_its_line(index):
     def loss(model, global_model, batch, context):
         x, y = batch
-        return functional.cross_entropy(model(x)[y > 0], y[y > 0])
+        return functional.cross_entropy(model(x)[index(y)], y[index(y)])
 
-    with pytest.raises(ValueError, match="depends on the values of a tensor.*Use torch.where"):
+    with pytest.raises(
+        ValueError, match=r"depends on .*torch.where.* See .*test_client_losses.py:\d+: .*(index\(y\)|where\(y)"
+    ):
         stepped(Split(), loss, 8)
 
 

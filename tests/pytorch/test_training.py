@@ -159,7 +159,7 @@ def test_a_comparison_resumes_to_the_same_bits_with_a_new_module_and_notices_cha
     losses("cut", Net(dropout=0.1), 2)
     np.testing.assert_array_equal(*(losses(out, Net(dropout=0.1), 4)["loss"] for out in ("cut", "whole")))
     for changed in ((Net(dropout=0.2), 4), (Net(dropout=0.1), 4, 0.2)):
-        with pytest.raises(ValueError, match="compute something else|the layers of the model"):
+        with pytest.raises(ValueError, match="its model, its loss|a function or a variable|the layers of the model"):
             losses("cut", *changed)
     nn.init.zeros_((module := Net(dropout=0.1)).fc.bias)
     with pytest.raises(messages.RunChanged, match="initial weights"):

@@ -35,7 +35,7 @@ _NEEDS_VALUE = (  # each before its bases
     jax.errors.TracerIntegerConversionError,
     jax.errors.NonConcreteBooleanIndexError,
 )
-_IN_PYTHON = "for plain Python, take algorithms.eager at clients and algorithms.in_python at the server"
+_IN_PYTHON = "only the client of algorithms.eager and the round of algorithms.in_python run as plain Python"
 
 Calls = set[tuple]
 """The file, the last line and the last column of some calls."""

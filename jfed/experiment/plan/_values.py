@@ -107,6 +107,7 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
             raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
+        _check_not_replaced(name, cells)
         known = read | {
             *names("recipe", "model", "scenario", "system", "privacy"),
             "attack",
@@ -124,6 +125,22 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
         is_spelt_rightly = name in OPTIONS and name not in _by_name.AT_SERVER.keys() | _by_name.AT_SERVER.values()
         fix = "leave it out." if is_spelt_rightly else _hint(name, known - {name})
         raise ValueError(f"compare({name}=...): this is no value of {whom}; {fix}")
+
+
+def _check_not_replaced(name: str, cells: Sequence[Cell]) -> None:
+    """Says which function of the user's has taken the place of the one that would read an option."""
+    if name == "client_map" and all(_by_name.is_users(cell.method) for cell in cells):
+        raise ValueError(
+            "compare(client_map=...): your method does not take it. Give the method `**options`, and pass them on to "
+            "algorithms.federated; or leave client_map out."
+        )
+    part = "work" if name in names("sgd", "recipe") else {"cohort": "sampler", "metrics": "evaluate"}.get(name)
+    if part is None or not all(part in cell.given for cell in cells):
+        return
+    fix = f"Give it an argument `{name}`, or leave {name} out."
+    if part == "work":
+        fix += " A function that trains a client in plain Python is no `work`: give it to algorithms.eager."
+    raise ValueError(f"compare({name}=...): it has no effect, since the `{part}` that you give does not take it. {fix}")
 
 
 def check_filled(cell: Cell) -> None:

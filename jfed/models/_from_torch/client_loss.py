@@ -192,7 +192,8 @@ class _Loss:
             found = jax.jit(lambda *given: padded(*given)[0][0])(arrays, inputs, None, np.arange(rows) < count)
         tolerance = _TOLERANCE * torch.finfo(self._floats).eps if self._floats.itemsize < 4 else _TOLERANCE_OF_FLOAT32
         if np.isfinite(wanted) and not np.isclose(found, wanted, rtol=tolerance, atol=1e-6):
-            raise padding.Unmasked(f"it is {float(found):.4g} for a short batch, and in PyTorch {float(wanted):.4g}")
+            gap = abs(float(found) - float(wanted))
+            raise padding.Unmasked(f"the loss of a short batch differs by {gap:.2g} from PyTorch's {float(wanted):.4g}")
 
 
 def _rows_of(examples: Tree) -> tuple[int, ...]:

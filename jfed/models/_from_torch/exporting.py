@@ -21,7 +21,11 @@ from jfed.models._from_torch import lines
 
 DEPENDS_ON_DATA = (
     "a branch, a number or a shape depends on the values of a tensor, which a compiled round cannot follow. Use "
-    "torch.where, or padding with a mask"
+    "torch.where(condition, a, b), or padding with a mask"
+)
+FINDS_INDICES = (
+    "nonzero, torch.where with one argument and an index that is a mask give a number of entries that depends on data, "
+    "which a compiled round cannot follow. Multiply by the mask, or use torch.where with three arguments"
 )
 OWN_SEED = (
     "the module seeds its own draws, and JAX would draw other numbers at each step. Draw them in __init__ and keep "
@@ -101,6 +105,7 @@ class _Explicit(OnTheCpu):
     """Writes `.data` and `no_grad` as `detach`, since an exported graph forgets that they stop gradients."""
 
     gradient_call: Sequence[traceback.FrameSummary] = ()  # of `torch.autograd.grad`, which few exports survive
+    sized_by_data: Sequence[traceback.FrameSummary] = ()  # the first call whose result has a shape that data decide
 
     def call(self, function: Any, args: tuple, kwargs: dict) -> Any:
         if function is torch._is_all_true:  # by which torch.distributions checks values, which are not known here
@@ -117,11 +122,21 @@ class _Explicit(OnTheCpu):
             function, args = torch.group_norm, (args[0], args[0].shape[1], *map(kwargs.get, ("weight", "bias", "eps")))
             kwargs = {}
         if torch.is_grad_enabled():
-            return function(*args, **kwargs)
+            return self._noted(function(*args, **kwargs))
         args, kwargs = tree_map(lambda x: x.detach() if getattr(x, "requires_grad", False) else x, (args, kwargs))
-        result = function(*args, **kwargs)
+        result = self._noted(function(*args, **kwargs))
         is_in_place = args and result is args[0]
         return result if is_in_place else tree_map_only(torch.Tensor, torch.Tensor.detach, result)
+
+    def _noted(self, result: Any) -> Any:
+        if not self.sized_by_data and _is_sized_by_data(result):
+            self.sized_by_data = list(traceback.extract_stack())
+        return result
+
+
+def _is_sized_by_data(result: Any) -> bool:
+    results = result if isinstance(result, tuple) else (result,)
+    return any(torch.is_tensor(x) and any(type(n) is not int for n in x.shape) for x in results)
 
 
 @functools.cache
@@ -158,6 +173,9 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
         what = f"torch.export cannot trace the module for inputs {shapes} ({lines.first_line(error)})"
         raise lines.refusal(what, lines.of_error(error)) from error
     signature, nodes = program.graph_signature, {node.name: node for node in program.graph.nodes}
+    for node in nodes.values() if caller.explicit.sized_by_data else ():  # an export has only the lines of a `forward`
+        if _is_sized_by_data(node.meta.get("val")):
+            node.meta["frames"] = [(one.filename, one.lineno, one.name) for one in caller.explicit.sized_by_data]
     held = {nodes[spec.arg.name]: spec.target for spec in signature.input_specs if spec.kind != InputKind.USER_INPUT}
     names = tensors_of(caller).keys()
     return Program(

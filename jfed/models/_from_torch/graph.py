@@ -205,7 +205,12 @@ class Graph:
             return
         name = exporting.name_of(node.target)
         if not all(torch.is_tensor(x) and all(type(n) is int for n in x.shape) for x in _results(node)):
-            raise lines.refusal(f"in the operation {name}, {exporting.DEPENDS_ON_DATA}", lines.of_node(node))
+            what = (
+                exporting.FINDS_INDICES
+                if name == "nonzero"
+                else f"in the operation {name}, {exporting.DEPENDS_ON_DATA}"
+            )
+            raise lines.refusal(what, lines.of_node(node))
         if name not in self._table:
             what = f"the operation {name} is not known. Give a JAX function for it, as in operations={{{name!r}: f}}"
             raise lines.refusal(what, lines.of_node(node))

@@ -67,7 +67,7 @@ def _put(x: Array, indices: Sequence[Array | None], values: Array, accumulate: b
     axis, mask = given[0]
     later = x.ndim - axis - mask.ndim
     if len(given) > 1 or (values.ndim > later and values.size > 1):
-        raise Unsupported("the number of entries that a mask selects depends on data. Use torch.where")
+        raise Unsupported("the number of entries that a mask selects depends on data. Use torch.where(mask, a, b)")
     return jnp.where(mask.reshape(mask.shape + (1,) * later), x + values if accumulate else values, x)
 
 
