@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate, messages, report
+from jfed import _stopwatch, _validate, messages, report
 from jfed._distributed import _processes
 from jfed._storage import _cache, _files
 from jfed.experiment import _by_name, registry
@@ -67,13 +67,17 @@ def run(document: Values, given: Values, origin: Path | None, compare: Compare) 
     is_writer = _processes.index() == 0 and not _writes_nothing(document)
     if origin is not None:
         _warn_of_other_code(origin, chosen)
-    code = _begin(folder, document) if is_writer else None
+    code = _begin(folder, document, draws_all={*chosen} == {*every}) if is_writer else None
     versions = {name: _cache.key_of(options, code)[:8] for name, options in _deciding(every).items()}
     for place, name in enumerate(chosen, 1):
         messages.note(f"Experiment {place} of {len(chosen)}: {name}")
         with _named(name):
             result, look = compare(every[name], target(name))
+            if is_writer and result is not None:
+                with _folder.locked(folder):
+                    result = _paper.with_colours(folder, result)
             entry = _results.conclude(result, look)
+        _stopwatch.start_over()
         if is_writer and entry is not None:
             with _folder.locked(folder):
                 _paper.write_index(folder, _paper.read_index(folder) | {name: entry | {"version": versions[name]}})
@@ -254,12 +258,12 @@ def _warn_of_other_code(origin: Path, chosen: list[str]) -> None:
             )
 
 
-def _begin(folder: Path, document: Values) -> str | None:
+def _begin(folder: Path, document: Values, *, draws_all: bool) -> str | None:
     """Writes the list of the experiments, and the file and the code that repeat them; returns the code's place."""
     folder.mkdir(parents=True, exist_ok=True)
     with _folder.locked(folder):
         known = _paper.read_index(folder)
-        _paper.write_index(folder, {name: known.get(name, {}) for name in document[KEY]})
+        _paper.write_index(folder, {name: known.get(name, {}) for name in document[KEY]}, () if draws_all else None)
         saved = {name: x for name, x in document.items() if name not in (*names(saved=False), _code.KEY)}
         saved[KEY] = document[KEY]
         place = _code.keep(folder, saved)

@@ -1,7 +1,7 @@
 """The words of a paper for the names of a comparison: "Dirichlet(0.3)" for `dirichlet:0.3`.
 
 They are only shown. Labels, folders and the keys of results keep the names as they were given, and so does any text
-that is no name of the kit, such as a user's file.
+that is no name. A function in a user's file is shown by its name alone.
 """
 
 import os
@@ -118,7 +118,7 @@ def of(option: str, text: str) -> str:
     """The words for the value of an option, which is a name or the description of a call.
 
     >>> of("partition", "dirichlet:0.3"), of("uplink", "top_k:0.01+ef"), of("model", "mine.py:net")
-    ('Dirichlet(0.3)', 'top-k (1 %) + error feedback', 'mine.py:net')
+    ('Dirichlet(0.3)', 'top-k (1 %) + error feedback', 'net')
     """
     if option not in _KINDS:
         return text
@@ -175,14 +175,16 @@ def _arguments(text: str) -> list[tuple[str, str]]:
 
 
 def _of_name(kind: str, text: str) -> str:
-    """The words for one name with its arguments; empty if the kit has no such name."""
+    """The words for one name with its arguments; empty if neither the kit nor a file has it."""
+    if _spelling.is_own(text):
+        return _of_own(_spelling.name_of(text))
     call = re.fullmatch(r"[a-z]+\.(\w+)\(([^()]*)\)", text)
     name, _, arguments = (f"{call[1]}:{call[2]}" if call else text).partition(":")
     name, functions, aliases = name.strip().lower().replace("-", "_"), registry.functions(kind), {}
     if kind == "compressor":
         functions, aliases = functions | compressors.WRAPPERS, compressors._ALIASES
     name = (aliases | dict(registry.KINDS[kind].aliases)).get(name, name)
-    if name not in functions or _spelling.is_own(text):
+    if name not in functions:
         return ""
     plain = name.replace("_", " ")
     forms = [*_FORMS[kind].get(name, plain).split("|"), plain]
@@ -195,6 +197,13 @@ def _of_name(kind: str, text: str) -> str:
     if not others:
         return words
     return f"{words[:-1]}, {others})" if words.endswith(")") else f"{words} ({others})"
+
+
+def _of_own(name: _spelling.Name) -> str:
+    """Such as "MLP (width = 64)" for "net.py:MLP:width=64"."""
+    pairs = _arguments(name.label.partition(":")[2])
+    values = ", ".join(f"{argument.replace('_', ' ')} = {x}".removeprefix(" = ") for argument, x in pairs)
+    return name.function.replace("_", " ").strip() + f" ({values})" * bool(values)
 
 
 def _by_argument(pairs: list[tuple[str, str]], free: list[str]) -> dict[str, str]:

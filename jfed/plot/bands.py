@@ -35,6 +35,14 @@ class Panel(NamedTuple):
     notes: Mapping[str, str] | None = None  # stand beside names in the legend, such as "diverged"
 
 
+class _Drawn(NamedTuple):
+    """What a panel holds."""
+
+    axes: Any
+    lines: list[Any]
+    dots: list[Any]  # on its target
+
+
 class _Legend(NamedTuple):
     """That of a panel with a target."""
 
@@ -62,6 +70,7 @@ def plot_bands(
     cost_text: Callable[[float], str] | None = None,
     key: bool | None = None,
     points: bool = False,
+    shared_axes: Sequence[Sequence[str]] = (),
 ) -> Any:
     """Plots the mean over seeds of each curve in a band of one standard deviation, with a panel for each title.
 
@@ -82,6 +91,7 @@ def plot_bands(
       cost_text: writes the x at which a curve reaches the target; by default three digits and the unit of `xlabel`.
       key: whether a note below the panels explains bands, lines and dots; by default it does unless `size` is given.
       points: whether a dot marks each point of a curve.
+      shared_axes: groups of titles, whose panels have the same limits on both axes.
 
     Returns:
       The path, or without one the matplotlib figure. A notebook shows both as the plot.
@@ -104,8 +114,10 @@ def plot_bands(
         lambda x: human_number(x) + (unit_in(xlabel) or {"round": " rounds"}.get(xlabel, f" {xlabel}".rstrip()))
     )
     lines, marks, coincide, legends = {}, marks or {}, False, []
+    drawn: dict[str, _Drawn] = {}
     for place, (title, panel) in enumerate(panels.items()):
-        axes = figure.add_subplot(down, across, place + 1)
+        like = next((drawn[x].axes for group in shared_axes if title in group for x in group if x in drawn), None)
+        axes = figure.add_subplot(down, across, place + 1, sharex=like, sharey=like)
         axes.set(xscale="log" if log_x else "linear", yscale="log" if log_y else "linear")
         for name, (x, y) in panel.curves.items():
             y = _smoothed(np.atleast_2d(np.asarray(y, float)), smooth)
@@ -127,6 +139,8 @@ def plot_bands(
         if ylim is not None:
             axes.set_ylim(*ylim)
         _style(axes, title, xlabel, ylabel if place % across == 0 else "")
+        drawn[title] = _Drawn(axes, own, dots)
+    for axes, own, dots in drawn.values():  # shared limits are final only now
         set_ticks(axes.xaxis, is_count=all(np.all(np.mod(line.get_xdata(), 1) == 0) for line in own))
         set_ticks(axes.yaxis)
         coincide |= show_hidden(axes, own)

@@ -26,7 +26,6 @@ from jfed.report.comparison import Comparison as Comparison
 from jfed.report.comparison import Grid as Grid
 from jfed.report.comparison import read_comparison as read_comparison
 from jfed.report.page import write_page as write_page
-from pathlib import Path
 from typing import Any
 import os
 
@@ -38,7 +37,7 @@ __all__ = [
 ]
 
 def plot_durability(
-    result: 'Comparison', path: str | os.PathLike, *, xlabel: Any = ..., ylabel: Any = ..., log_x: Any = ...,
-    log_y: Any = ..., smooth: Any = ..., ylim: Any = ..., size: Any = ..., description: Any = ..., order: Any = ...,
-    marks: Any = ..., cost_text: Any = ..., key: Any = ..., points: Any = ...,
-) -> Path: ...
+    result: 'Comparison', path: str | os.PathLike | None = None, *, xlabel: Any = ..., ylabel: Any = ...,
+    log_x: Any = ..., log_y: Any = ..., smooth: Any = ..., ylim: Any = ..., size: Any = ..., description: Any = ...,
+    order: Any = ..., marks: Any = ..., cost_text: Any = ..., key: Any = ..., points: Any = ..., shared_axes: Any = ...,
+) -> Any: ...

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from jfed import _display, _validate, plot
 from jfed._storage import _files
-from jfed.report import _columns, _doubts, _figures, _tables
+from jfed.report import _captions, _columns, _doubts, _figures, _tables
 from jfed.report._cells import Plan, key_of
 from jfed.report._label_words import Words
 
@@ -79,7 +79,8 @@ def attack_table(
             if filled:
                 labels = group.words.of_cells([keys[place] for place in places])
                 parts.append((labels, column, f"Setting: {setting}." * bool(others)))
-    captions = [caption for _, _, caption in parts[:-1]] + [f"{parts[-1][2]} {result.description}".strip()]
+    captions = [[(caption, 0)] for _, _, caption in parts]
+    captions[-1] += _captions.of_table(result)
     text = _display.joined(
         _tables.written(style, keys, [column], caption, _doubts.joined_lines(result.warnings))
         for (keys, column, _), caption in zip(parts, captions, strict=True)
@@ -157,4 +158,6 @@ def _relabelled(result: "Comparison", keys: dict[_Key, _Key], words: Words) -> "
 
     if len({*keys.values()}) < len(keys):  # labels of the user's that would become the same
         return result
-    return dataclasses.replace(result, cells=renamed(result.cells), plans=tuple(renamed(result.plans)), words=words)
+    colours = result.colours if {method for method, _ in keys.values()} <= {*result.colours} else ()
+    cells, plans = renamed(result.cells), tuple(renamed(result.plans))
+    return dataclasses.replace(result, cells=cells, plans=plans, words=words, colours=colours)

@@ -79,6 +79,6 @@ def notes(result: "Comparison", keys: Sequence[tuple[str, str]]) -> list[str]:
 
 def uncounted(result: "Comparison", name: str) -> set[tuple[str, str]]:
     """The rows that have only zeros for a cost, since their methods do not count it."""
-    if name not in ("bytes_up", "bytes_down", "bits_up", "bits_down", "bits_both"):
+    if name not in ("bytes_up", "bytes_down", "bytes_both", "bits_up", "bits_down", "bits_both"):
         return set()
     return {key_of(plan) for plan in result.plans if Event("uncounted", "bytes") in events_in(plan.folder)}

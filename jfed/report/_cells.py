@@ -97,11 +97,12 @@ def is_cost(name: str) -> bool:
 
 
 def with_bits(cell: Cell, plan: Plan) -> Cell:
-    """Adds the bits that a client has sent and received, as a mean over all clients."""
+    """Adds the bits that a client has sent and received, as a mean over all clients, and the bytes of both ways."""
     if "bytes_up" not in cell.curves or "bytes_down" not in cell.curves or "clients" not in plan.facts:
         return cell
     up, down = (8 * cell.curves[name] / int(plan.facts["clients"]) for name in ("bytes_up", "bytes_down"))
     bits = {"bits_up": up, "bits_down": down, "bits_both": up + down}
+    bits["bytes_both"] = cell.curves["bytes_up"] + cell.curves["bytes_down"]
     return cell._replace(curves=cell.curves | {name: x for name, x in bits.items() if name not in cell.curves})
 
 

@@ -23,6 +23,7 @@ _LABELS = {  # of a column of the metrics, with the factor to its unit
     "loss": ("test loss", 1.0),
     "bytes_up": ("sent by clients, MB", 1e-6),
     "bytes_down": ("sent to clients, MB", 1e-6),
+    "bytes_both": ("sent by and to clients, MB", 1e-6),
     "cloud_bytes_up": ("sent to the cloud, MB", 1e-6),
     "cloud_bytes_down": ("sent by the cloud, MB", 1e-6),
     "bits_up": ("bits sent by a client", 1.0),

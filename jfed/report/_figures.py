@@ -2,22 +2,24 @@
 
 import contextlib
 import contextvars
+import json
 import os
 import pickle
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jfed import plot
 from jfed._storage import _cache, _files
 from jfed.plot._canvas import unit_in
-from jfed.report import _columns, _sets, _tables
+from jfed.report import _colours, _columns, _sets, _tables
 
 if TYPE_CHECKING:
     from jfed.report.comparison import Comparison
 
 _are_kept = contextvars.ContextVar("are_kept", default=False)
+_LINKS = ("uplink", "downlink", "compressor")
 _UNITS = {"round": "rounds", "gradient_calls": "gradient calls"} | {f"bits_{x}": "bits" for x in ("up", "down", "both")}
 
 
@@ -27,7 +29,7 @@ def draw(
     """Plots panels in the words and the colours of a comparison.
 
     Args:
-      result: the comparison, whose methods have the colours of their places in it.
+      result: the comparison, which has the colours of its methods.
       path: the file to write, if any.
       panels: by setting or another title, with curves by method.
       look: arguments of `plot.plot_bands`.
@@ -46,8 +48,9 @@ def draw(
         title: plot.Panel(renamed(x.curves, methods), x.target, renamed(x.reached, methods), renamed(x.notes, methods))
         for title, x in renamed(panels, settings).items()
     }
-    order = [methods.get(label, label) for label in look.get("order", methods)]
-    in_words = {"order": order, "marks": renamed(look.get("marks"), settings)}
+    order = [methods.get(label, label) for label in look.get("order", _colours.order(result))]
+    in_words: dict[str, Any] = {"order": order, "marks": renamed(look.get("marks"), settings)}
+    in_words["shared_axes"] = [[settings.get(label, label) for label in group] for group in look.get("shared_axes", ())]
     arguments = {"description": result.description, **look, **in_words}
     if path is None or not _are_kept.get():
         return plot.plot_bands(path, panels, **arguments)
@@ -104,6 +107,19 @@ def costs_to_target(result: "Comparison", cost: str) -> Callable[[float], str]:
     label = _columns.label_of(result, cost)[0]
     unit = _UNITS.get(cost) or unit_in(label).strip() or label
     return lambda mean: f"{number(mean)} {unit}"
+
+
+def differing_in_compression(result: "Comparison", settings: Sequence[str]) -> list[list[str]]:
+    """The groups of some settings that differ only in their compressors, so that their panels share axes."""
+    groups: dict[str, list[str]] = {}
+    compressed = set()
+    for plan in {plan.setting: plan for plan in result.plans if plan.setting in settings}.values():
+        values = json.loads(plan.facts.get("setting", "{}"))
+        others = sorted((name, x) for name, x in values.items() if name not in _LINKS)
+        key = repr([others, *map(plan.facts.get, ("data", "model", "problem"))])
+        groups.setdefault(key, []).append(plan.setting)
+        compressed |= {key} if values.keys() & {*_LINKS} else set()
+    return [group for key, group in groups.items() if key in compressed and len(group) > 1]
 
 
 def events(result: "Comparison", setting: str) -> dict[str, float]:

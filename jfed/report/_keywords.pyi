@@ -15,3 +15,4 @@ class Look(TypedDict, total=False):
     cost_text: Any
     key: Any
     points: Any
+    shared_axes: Any

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from jfed import _validate
-from jfed.report import _caveats, _chance, _columns, _doubts, _sets, _significance, _tables
+from jfed.report import _captions, _caveats, _chance, _colours, _columns, _doubts, _sets, _significance, _tables
 from jfed.report._cells import key_of
 from jfed.report._label_words import Words
 
@@ -46,7 +46,8 @@ def table(
             found.insert(place + 1, _significance.as_column(keys, differences, found[place], name))
     below = _doubts.joined_lines(result.warnings) + _chance.notes(whole, _columns.keys_of(result))
     below += _caveats.notes(result, _columns.keys_of(result))
-    return _tables.written(style, labels, found, result.description, below)
+    caption = _captions.of_table(result) + [_captions.of_tuning(result)] * ("tuned" not in names)
+    return _tables.written(style, labels, found, caption, below)
 
 
 def chosen(result: "Comparison", methods: Sequence[str] | None, settings: Sequence[str] | None) -> "Comparison":
@@ -63,11 +64,12 @@ def chosen(result: "Comparison", methods: Sequence[str] | None, settings: Sequen
         raise ValueError(f"comparison: {methods} did not run in {settings}. Choose others.")
     cells, plans = {key_of(one): one for one in result.cells}, {key_of(one): one for one in result.plans}
     own = [plans[key] for key in order if key in plans]
-    caption = result.caption
+    result = dataclasses.replace(result, colours=_colours.order(result))
     if own and all("caption" not in plan.facts for plan in own):
-        caption = _caption.caption(own, result.last, kind=result.result, words=result.words, metric=result.metric)
+        sentences = _caption.sentences(own, result.last, kind=result.result, words=result.words, metric=result.metric)
+        result = dataclasses.replace(result, caption=_captions.whole(sentences), sentences=tuple(sentences))
     cells_in_order = [cells[key] for key in order if key in cells]
-    return dataclasses.replace(result, cells=cells_in_order, plans=tuple(own), caption=caption)
+    return dataclasses.replace(result, cells=cells_in_order, plans=tuple(own))
 
 
 def _known(argument: str, asked: Sequence[str] | None, labels: Sequence[str]) -> list[str]:

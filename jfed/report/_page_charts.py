@@ -21,6 +21,7 @@ _WORDS = {
     "train_loss": "training loss",
     "bytes_up": "sent by clients",
     "bytes_down": "sent to clients",
+    "bytes_both": "sent by and to clients",
     "seconds": "wall time with compilation",
     "simulated_seconds": "simulated time",
     "joules": "energy",

@@ -1,24 +1,27 @@
 """The page and the LaTeX document of all experiments of one file.
 
-out/experiments.json    their names in order, each with the arguments of its table and the names of its figures
+out/experiments.json    their names in order, each with the arguments of its table and the names of its figures;
+                        and the labels of all methods in the order of their colours
 out/main/ ...           a comparison for each
 """
 
 import base64
+import dataclasses
 import html
 import json
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from jfed._storage import _files, _formats
 from jfed._terminal import escape_controls
-from jfed.report import _attacks, _layout
+from jfed.report import _attacks, _colours, _layout
+from jfed.report._colours import INDEX as INDEX
 from jfed.report._latex import latex
-from jfed.report.comparison import read_comparison
+from jfed.report.comparison import Comparison, read_comparison
 
-INDEX = "experiments.json"
 NAME = re.compile("[A-Za-z0-9][A-Za-z0-9_-]{0,59}")
 """The names of experiments, which are also those of folders, links and inputs of LaTeX."""
 
@@ -48,10 +51,19 @@ def read_index(folder: Path) -> dict[str, dict[str, Any]]:
         raise ValueError(f"{folder / INDEX} is damaged ({error}); remove it, and resume the experiments.") from None
 
 
-def write_index(folder: Path, experiments: dict[str, dict[str, Any]]) -> None:
-    """Replaces the index; an experiment that has not finished has an empty entry."""
-    content = {"format": _formats.EXPERIMENTS, "experiments": experiments}
+def write_index(folder: Path, experiments: dict[str, dict[str, Any]], colours: Sequence[str] | None = None) -> None:
+    """Replaces the experiments of the index, and its colours if any are given; an unfinished one has an empty entry."""
+    colours = _colours.of_paper(folder) if colours is None else colours
+    content = {"format": _formats.EXPERIMENTS, "experiments": experiments, "colours": list(colours)}
     _files.write(folder / INDEX, json.dumps(content, indent=2))
+
+
+def with_colours(folder: Path, result: Comparison) -> Comparison:
+    """Gives each method and defence of an experiment a colour in the paper, unless it has one; the caller locks."""
+    own = _colours.order(dataclasses.replace(result, colours=_colours.of_paper(folder)))
+    colours = _colours.order(dataclasses.replace(_attacks.by_defence(result), colours=own))
+    write_index(folder, read_index(folder), colours)
+    return dataclasses.replace(result, colours=colours)
 
 
 def write_latex(folder: Path) -> Path:

@@ -31,6 +31,10 @@ _NOTES = {
     "average": "The average is over the results at the ends of the tasks.",
     "forgetting": "Forgetting is the fall from a task's best result to its final one, as a mean over earlier tasks.",
 }
+_OF_DOWNLINKS = (
+    "A compressed downlink sends a client the changes of all rounds that it has missed, or the whole model if that is "
+    "smaller or the client is new. So it saves less when clients are sampled."
+)
 _DIFFERENCES = ("forgetting", "backward_transfer")  # of the comparison's metric
 
 
@@ -115,9 +119,12 @@ def with_stages(cell: Cell, plan: Plan, metric: str, order: Callable) -> Cell:
 
 
 def note_of(result: "Comparison", column: str) -> str:
-    """The definition of a result of stages or of peers, for the caption of a table."""
+    """The definition of a result of stages, of peers or of a downlink, for the caption of a table."""
     if "peers" in facts_of(result) and column in ("bytes_up", "bytes_down"):
         return "A message between peers counts both as sent by a client and as sent to one."
+    compresses = any(plan.facts.get("downlink", "none") != "none" for plan in result.plans)
+    if compresses and column in ("bytes_down", "bits_down"):
+        return _OF_DOWNLINKS
     if "peers" in facts_of(result) and column.startswith("averaged_"):
         return "Averaged results are those of the average of the peers' models."
     return _NOTES.get(column.rpartition("/")[2], "") if "stage_ends" in facts_of(result) else ""

@@ -17,6 +17,7 @@ import numpy as np
 from jfed import _display
 from jfed._storage import _files
 from jfed._terminal import decimals_for, escape_controls, grid
+from jfed.report import _captions
 from jfed.report._latex import latex
 
 _STYLES = {".txt": "text", ".md": "markdown", ".tex": "latex", ".csv": "csv"}
@@ -25,7 +26,6 @@ _DECIMALS, _LARGEST = 6, 1e9  # a column that needs more is written with exponen
 _COLUMN, _PAGE = 230, 345  # points; a column of a paper, and the text of LaTeX's article
 _USUAL, _SMALL = (5.0, 12), (4.1, 6)  # points of a character, a little above the mean, and between two columns
 _NARROWEST = 12  # characters of a line, below which no text of a field is wrapped
-_CAPTION = 2000  # characters; LaTeX measures a caption as one line, and fails on about 3,500
 
 
 class Column(NamedTuple):
@@ -64,6 +64,7 @@ class _Layout(NamedTuple):
     caption: str
     groups: list[str] = []  # the heading above that of each column, if there are any
     first_difference: int | None = None  # the row at which the differences begin
+    details: Sequence[str] = ()  # the paragraphs below the table
 
 
 def style_of(path: str | os.PathLike | None, style: str | None) -> str:
@@ -118,7 +119,11 @@ def parts_of(setting: str) -> list[str]:
 
 
 def written(
-    style: str, cells: Sequence[tuple[str, str]], columns: Sequence[Column], caption: str, warnings: Sequence[str] = ()
+    style: str,
+    cells: Sequence[tuple[str, str]],
+    columns: Sequence[Column],
+    caption: Sequence[_captions.Sentence],
+    warnings: Sequence[str] = (),
 ) -> str:
     """The table of `cells`, pairs of method and setting, in a style of `style_of` or as "html"."""
     if style == "csv":
@@ -126,9 +131,10 @@ def written(
     methods, settings = (list(dict.fromkeys(names)) for names in zip(*cells, strict=True))
     fields = [entries(cells, column) for column in columns]
     marked = [column for column, own in zip(columns, fields, strict=True) if any(entry.best for entry in own)]
-    sentences = [caption, *dict.fromkeys(column.note for column in columns)]
+    notes = list(dict.fromkeys(column.note for column in columns))
     orders = {column.order for column, own in zip(columns, fields, strict=True) if _has_numbers(own)}
-    sentences.append(_marks(marked, style, settings != [""], len(orders) == 1))
+    notes.append(_marks(marked, style, settings != [""], len(orders) == 1))
+    sentences = [*caption, *((note, _captions.DETAIL) for note in notes)]
     groups, first_difference = list[str](), None
     if all(column.against for column in columns[1:]) and columns and settings != [""]:
         (groups, head), labels = _grouped(settings, style), 1
@@ -136,22 +142,22 @@ def written(
         for column, own in zip(columns[1:], fields[1:], strict=True):
             names = {method: f"{method} − {column.against}" for method in methods if method != column.against}
             first_difference, body = len(body), body + _side_by_side(cells, own, names)
-        sentences.insert(0, re.sub(r"^[a-z]+\b", lambda word: word[0].capitalize(), f"{columns[0].title}."))
+        quantity = re.sub(r"^[a-z]+\b", lambda word: word[0].capitalize(), f"{columns[0].title}.")
+        sentences.insert(0, (quantity, _captions.FIRST))
     else:
         head, labels = ["setting", "method", *(column.title for column in columns)], 2
         body = [[Entry(s), Entry(m), *rest] for (m, s), *rest in zip(cells, *fields, strict=True)]
         if settings == [""]:
             head, body, labels = head[1:], [row[1:] for row in body], 1
     body = [[entry._replace(text=_one_line(entry.text)) for entry in row] for row in body]
-    caption = _one_line(" ".join(filter(None, sentences)))
+    short, details = map(_one_line, _captions.split(sentences))
     head, groups = ([_one_line(title) for title in titles] for titles in (head, groups))
-    layout = _Layout(head if groups else told_apart(head), body, labels, caption, groups, first_difference)
-    below = list(map(_one_line, warnings))
-    whole = layout._replace(caption=" ".join([caption, *below]))
+    below = [text for text in (details, *map(_one_line, warnings)) if text]
+    layout = _Layout(head if groups else told_apart(head), body, labels, short, groups, first_difference, below)
     if style in ("text", "markdown"):
-        plain = "\n".join([_text(layout), *below]) if style == "text" else _markdown(whole)
-        return _display.text(plain, _display.without_formulas(_html(whole)))
-    return _display.text(_latex(whole)) if style == "latex" else _html(whole)
+        plain = _text(layout) if style == "text" else _markdown(layout)
+        return _display.text(plain, _display.without_formulas(_html(layout)))
+    return _display.text(_latex(layout)) if style == "latex" else _html(layout)
 
 
 def _grouped(settings: Sequence[str], style: str) -> tuple[list[str], list[str]]:
@@ -272,7 +278,7 @@ def _text(layout: _Layout) -> str:
     rows = [[entry.whole + f" ({entry.mark})" * entry.best for entry in row] for row in layout.body]
     above = [title if i == 0 else "" for title, count in _spans(layout.groups) for i in range(count)]
     head = [f"{upper}\n{lower}" for upper, lower in zip(above, layout.head, strict=True)] if above else layout.head
-    return f"{grid('Comparison', head, rows)}\n{layout.caption}"
+    return "\n".join([grid("Comparison", head, rows), layout.caption, *layout.details])
 
 
 def _html(layout: _Layout) -> str:
@@ -285,7 +291,10 @@ def _html(layout: _Layout) -> str:
     rows = ("".join(field(entry, i < layout.labels) for i, entry in enumerate(row)) for row in layout.body)
     body = "".join(f"<tr>{row}</tr>" for row in rows)
     table = f"<thead>{f'<tr>{above}</tr>' * bool(above)}<tr>{head}</tr></thead><tbody>{body}</tbody>"
-    return f"<div class=wide><table class=paper>{table}</table></div><p class=note>{html.escape(layout.caption)}</p>"
+    notes = [html.escape(layout.caption), *(f"<small>{html.escape(text)}</small>" for text in layout.details)]
+    return f"<div class=wide><table class=paper>{table}</table></div>" + "".join(
+        f"<p class=note>{x}</p>" for x in notes
+    )
 
 
 def _markdown(layout: _Layout) -> str:
@@ -294,7 +303,8 @@ def _markdown(layout: _Layout) -> str:
 
     rows = [list(map(plain, layout.head)), ["---"] * len(layout.head)]
     rows += [[f"**{plain(e.text)}**" if e.best else plain(e.whole) for e in row] for row in layout.body]
-    caption = re.sub(r"^(\d+(?=[.)] )|(?=[#+-]))", r"\1\\", plain(layout.caption).lstrip())  # no heading or list
+    texts = (plain(text).lstrip() for text in (layout.caption, *layout.details))
+    caption = "\n\n".join(re.sub(r"^(\d+(?=[.)] )|(?=[#+-]))", r"\1\\", x) for x in texts)  # no heading or list
     return "".join(f"| {' | '.join(row)} |\n" for row in rows) + f"\n{caption}"
 
 
@@ -323,10 +333,9 @@ def _latex(layout: _Layout) -> str:
         return [" & ".join(fields) + r" \\", rules]
 
     in_lines = [[x._replace(text=f"{x.text}\n{x.below}") if x.below else x for x in row] for row in layout.body]
-    layout = _with_wrapped_texts(layout._replace(body=in_lines))
+    layout = _with_wrapped_texts(_with_narrow_labels(layout._replace(body=in_lines)))
     head, body, labels, caption = layout[:4]
     titles, widths, is_small = _fitted(layout)
-    caption, rest = _split_caption(caption)
     kind = "table*" if len(head) > 3 or sum(widths) > _COLUMN else "table"  # over both columns of a page
     lines = [r"% needs \usepackage{booktabs}", f"\\begin{{{kind}}}", r"\centering"]
     lines += [f"\\caption{{{latex(caption)}}}", r"\smallskip" + r"\footnotesize\setlength{\tabcolsep}{3pt}" * is_small]
@@ -338,8 +347,17 @@ def _latex(layout: _Layout) -> str:
         for place, row in enumerate(body):
             lines += [r"\midrule"] * (place == layout.first_difference) + [line([row[i] for i in block])]
         lines += [r"\bottomrule", r"\end{tabular}"]
-    lines += [rf"\par\smallskip\parbox{{\linewidth}}{{\footnotesize {latex(rest)}}}"] * bool(rest)
+    lines += [rf"\par\smallskip\parbox{{\linewidth}}{{\footnotesize {latex(text)}}}" for text in layout.details]
     return "\n".join([*lines, f"\\end{{{kind}}}"])
+
+
+def _with_narrow_labels(layout: _Layout) -> _Layout:
+    """Breaks the labels of differences, whose intervals take a second line anyway, if the table is too wide."""
+    if layout.first_difference is None or sum(_fitted(layout)[1]) <= _PAGE:
+        return layout
+    results, differences = layout.body[: layout.first_difference], layout.body[layout.first_difference :]
+    broken = [[Entry(label.text.replace(" − ", "\n− ", 1)), *rest] for label, *rest in differences]
+    return layout._replace(body=results + broken)
 
 
 def _with_wrapped_texts(layout: _Layout) -> _Layout:
@@ -394,14 +412,6 @@ def _blocks(widths: list[float], labels: int, groups: Sequence[str]) -> list[lis
             blocks.append(list(range(labels)))
         blocks[-1].append(column)
     return blocks
-
-
-def _split_caption(caption: str) -> tuple[str, str]:
-    """The sentences that fit into a caption, and the rest."""
-    if len(caption) <= _CAPTION:
-        return caption, ""
-    end = caption.rfind(". ", 0, _CAPTION) + 1 or _CAPTION
-    return caption[:end], caption[end:].lstrip()
 
 
 def as_text(value: str) -> str:

@@ -16,7 +16,9 @@ from jfed import _display, _validate, messages, plot
 from jfed._storage import _files, _formats
 from jfed.messages import Doubt
 from jfed.report import (
+    _captions,
     _caveats,
+    _colours,
     _columns,
     _doubts,
     _figures,
@@ -83,6 +85,8 @@ class Comparison:
         on validation data, and else "last".
       words: what tables, figures and the page show for the labels of methods and settings and for tuned values, such
         as "Dirichlet(0.3)" for "dirichlet:0.3". CSV and all arguments keep the labels.
+      colours: labels in the order of their colours, which the experiments of a paper share; other methods follow.
+      sentences: those of the caption, each with its rank; `short_caption` takes the lowest ranks.
     """
 
     run: Run
@@ -95,6 +99,8 @@ class Comparison:
     plans: tuple[Plan, ...] = ()
     result: str = "last"
     words: Words = dataclasses.field(default_factory=Words)
+    colours: tuple[str, ...] = ()
+    sentences: tuple[tuple[str, int], ...] = ()
 
     def __getitem__(self, key: str | tuple[str, str]) -> dict[str, np.ndarray]:
         return self.cell(*((key,) if isinstance(key, str) else key)).curves
@@ -139,6 +145,11 @@ class Comparison:
         """The caption, and of an unfinished comparison how many of its runs are done."""
         done, runs = self.progress
         return self.caption if self.finished else f"{self.caption} Not finished: {done} of {runs} runs are done."
+
+    @property
+    def short_caption(self) -> str:
+        """The main sentences of the `caption` in under 100 words, first of all the values of the methods."""
+        return _captions.split(_captions.of(self))[0]
 
     def order(self, metric: str | None = None) -> Callable:
         """`min` if less of a metric or cost is better, `max` if more is: as declared, or else as its name says."""
@@ -307,7 +318,7 @@ class Comparison:
         """Plots mean and band of a `metric` over `x`, such as `"bytes_up"`, with a panel for each of the `settings`.
 
         The file's description is the caption. A curve ends where one of its seeds diverges, and the legend says so.
-        A method has the same colour in all figures of the comparison and on its page.
+        A method has the same colour in all figures and pages of a comparison, and of a paper.
 
         Args:
           path: the file to write, if any, whose suffix chooses PDF, SVG or PNG.
@@ -324,8 +335,7 @@ class Comparison:
         metric = metric or self.metric
         if not any(x in cell.curves for cell in self.cells) and x in _sensitivity.varied(self, fewest=1):
             having(self, metric)  # which refuses an unknown one
-            colours: dict[str, Any] = {"order": list(dict.fromkeys(method for method, _ in keys_of(self)))}
-            return _sensitivity.figure(_layout.chosen(self, methods, settings), path, metric, x, colours | look)
+            return _sensitivity.figure(_layout.chosen(self, methods, settings), path, metric, x, look)
         with_x = {key_of(cell) for cell in having(self, x)} - _caveats.uncounted(self, x)
         drawn = [cell for cell in having(self, metric) if key_of(cell) in with_x]
         asked = [c for c in having(self, metric) if c.method in (methods or [c.method])]
@@ -345,6 +355,7 @@ class Comparison:
             "ylabel": label_of(self, metric)[0],
             "log_y": _columns.is_logarithmic(self, metric),
         }
+        labels["shared_axes"] = _figures.differing_in_compression(self, list(panels))
         if x == "round":
             labels["marks"] = {setting: _figures.events(self, setting) for setting in panels}
         if any(panel.target is not None for panel in panels.values()):
@@ -464,7 +475,7 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
     """
     folder = _files.stored(folder).absolute()
     if not (folder / "cells.json").is_file():
-        if (folder / "experiments.json").is_file() and (first := min(folder.glob("*/cells.json"), default=None)):
+        if (folder / _colours.INDEX).is_file() and (first := min(folder.glob("*/cells.json"), default=None)):
             raise ValueError(
                 f"read_comparison({folder}): it holds several experiments. Give the folder of one, such as "
                 f"{first.parent}, or see all by report.write_page."
@@ -487,7 +498,8 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
             cells = [with_bits(cell, planned[key_of(cell)]) for cell in cells]
         if any("tokens" in plan.facts for plan in plans):
             cells = [with_costs_of_steps(cell, planned[key_of(cell)]) for cell in cells]
-        result = dataclasses.replace(result, cells=cells)
+        sentences = tuple((str(text), int(rank)) for text, rank in index.get("sentences", ()))
+        result = dataclasses.replace(result, cells=cells, colours=_colours.of_paper(folder.parent), sentences=sentences)
     except _files.MISFIT as error:
         raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error
     if not (finished or partial):

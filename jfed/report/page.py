@@ -20,7 +20,7 @@ from jfed import _display, _validate
 from jfed._storage import _files
 from jfed._terminal import escape_controls
 from jfed.plot._legible import PALETTE
-from jfed.report import _doubts, _paper
+from jfed.report import _captions, _colours, _doubts, _paper
 from jfed.report._numbers import order_of
 from jfed.report._page_charts import charts, unit_of, words
 from jfed.report._page_results import Value, results_of, results_of_curves, stated
@@ -108,17 +108,14 @@ def _page(folders: Sequence[Folder], reload: float | None) -> str:
         results += (own := results_of(folder, metric))
         of_curves += results_of_curves(folder, own)
     ranking = _ranking(folders, results, metric)
-    colours = _colours(entries, ranking, has_figures=len(folders) == 1 and folders[0].comparison is not None)
+    colours = _colours_of(entries, ranking, folders[0].comparison if len(folders) == 1 else None)
     drawn = charts(entries, metric, [{name: (x.text, x.mean) for name, x in own.items()} for own in of_curves])
+    captions = dict.fromkeys(_captions.split(_captions.of_table(result)) for result in _comparisons(folders))
     status = "live" if reload else "" if all(folder.finished for folder in folders) else "not finished"
     parts = [
         f"<h1>{_text(title)}{f' <small>{status}</small>' if status else ''}</h1>",
         _headline(folders, metric, results, ranking, colours),
-        *(
-            f"<p class=note>{_text(text)}</p>"
-            for text in dict.fromkeys(c.description for c in _comparisons(folders))
-            if text
-        ),
+        *(f"<p class=note>{_text(text)}</p>" for parts in captions for text in parts if text),
         _warnings(folders),
         "<noscript><p>The plots of this page need JavaScript; the tables do not.</p></noscript>",
         _section("Curves", "curves", drawn, '<div id="controls"></div>'),
@@ -173,12 +170,14 @@ def _ranking(folders: Sequence[Folder], results: Sequence[dict[str, Value]], met
     return sorted(known, key=numbers.__getitem__, reverse=order is max)
 
 
-def _colours(entries: Sequence[Entry], ranking: Sequence[int], *, has_figures: bool) -> list[int | None]:
+def _colours_of(entries: Sequence[Entry], ranking: Sequence[int], result: Comparison | None) -> list[int | None]:
     """A method has one colour in all settings, which is that of its figures; of many runs, the worse ones have none."""
     names = list(dict.fromkeys(entry.name for entry in entries))
     best = list(dict.fromkeys([entries[i].name for i in ranking] + names))
-    if has_figures:
-        holders = {names.index(name) % len(PALETTE): name for name in reversed(best)}
+    if result is not None:
+        order = _colours.order(result)
+        places = {entry.name: order.index(plan.method) for entry, plan in zip(entries, result.plans, strict=True)}
+        holders = {places[name] % len(PALETTE): name for name in reversed(best)}
     else:
         holders = dict(enumerate(best[:_MANY] if len(names) > _MANY else names))
     colours = {name: colour for colour, name in holders.items()}
@@ -335,6 +334,8 @@ def _plots(folders: Sequence[Folder]) -> str:
             captions[path] = f"{folder.name}: " * (len(folders) > 1) + os.path.relpath(str(path), str(folder.path))
     figures, left_out, room = [], [], _PLOTS
     for path, caption in captions.items():
+        if "_over_bits_" in path.name and path.with_name(path.name.replace("_over_bits_", "_over_bytes_")) in captions:
+            continue  # a copy under its earlier name
         if path.stat().st_size > room:
             left_out.append(caption)
             continue

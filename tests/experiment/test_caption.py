@@ -3,11 +3,13 @@
 import dataclasses
 import re
 
+import numpy as np
+import optax
 import pytest
 from helpers.comparison_folders import seed, write
 from helpers.small_comparisons import TEST, TRAIN, caption_of, cells_of, compared, planned
 
-from jfed import report
+from jfed import algorithms, report
 from jfed.experiment import _words, registry
 from jfed.experiment.folder import _caption
 from jfed.experiment.plan import _design
@@ -35,6 +37,9 @@ def test_every_name_has_words_of_its_own(kind):
         ("uplink", "topk:10+quantize:4+ef", "top-10 + 4-bit quantization + error feedback"),
         ("downlink", "compress.top_k(fraction=0.25)", "top-k (25 %)"),
         ("model", "mlp:64,32", "MLP(64, 32)"),
+        ("model", "nets/net.py:MLP", "MLP"),
+        ("model", "net.py:wide_net:width=64", "wide net (width = 64)"),
+        ("uplink", "mine.py:top+ef", "top + error feedback"),
         ("topology", "torus:3,4", "3 × 4 torus"),
         ("clock", "lognormal:1,0.5", "log-normal (median 1 s, σ = 0.5)"),
         ("shift", "rotate:0,75", "rotation by 0° to 75°"),
@@ -184,3 +189,30 @@ def test_a_table_defines_the_columns_of_peers(tmp_path):
 def test_it_names_the_models_that_are_neither_global_nor_personal(method, tested, options, words):
     cells = cells_of([method], **options)
     assert f"Tested: {words}" in caption_of(cells, tested=tested)
+
+
+def test_a_users_method_has_the_values_and_defaults_that_its_code_reads():
+    def ours(work, pull=0.5, depth=2, unread=3, tried=1.0, **options):
+        return algorithms.federated(work, server=optax.sgd(pull * depth * tried), **options)
+
+    cells = cells_of(["fedprox", ours], depth=4, tune={"tried": [1.0, 2.0]})
+    assert " Hyperparameters: mu 0.01 (fedprox); pull 0.5 (ours); depth 4 (ours). " in caption_of(cells)
+
+
+@pytest.mark.parametrize("seed_of_facts", range(5))
+def test_a_caption_has_the_values_of_methods_in_under_100_words_and_the_rest_stands_below(tmp_path, seed_of_facts):
+    rng = np.random.default_rng(seed_of_facts)
+    names = ["data", "model", "graph", "note", "sampler", "fleet", "mechanism", "tested", "costs", "tasks"]
+    shared = {name: " ".join([name] * rng.integers(8, 30)) for name in names}
+    own = {"a": {"hyperparameters": "mu=0.1", "momentum": "0.9"}, "b": {"hyperparameters": "k=3", "momentum": "0.5"}}
+    sentences = _caption.sentences([Plan(name, "", "", 1, facts=shared | x) for name, x in own.items()], 1)
+    whole = " ".join(text for text, _ in sentences)
+    cells = {"a": [seed([0.5])], "b": [seed([0.6])]}
+    result = write(tmp_path, cells, caption=whole, sentences=sentences, each={"tuned": {"rate": 0.3}})
+    markdown, latex, text = (result.table(style=x, columns=["accuracy"]) for x in ("markdown", "latex", "text"))
+    captions = [markdown.split("\n\n")[1], re.search(r"\\caption{(.*)}", latex)[1], text.splitlines()[-2]]
+    for one in [*captions, result.short_caption]:
+        assert len(one.split()) < 100 and "mu 0.1 (a); k 3 (b)" in one and "Momentum: 0.9 (a) or 0.5 (b)" in one
+    assert all("rate 0.3 (a); rate 0.3 (b)" in one for one in captions) and result.caption == whole
+    for table in (markdown, latex, text, text._repr_html_(), report.write_page([tmp_path]).read_text()):
+        assert not [sentence for sentence, _ in sentences if table.count(sentence) != 1]

@@ -14,7 +14,7 @@ import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 
 import jfed
-from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, report
+from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, models, report
 from jfed._jax.equality.digest import digest
 from jfed.experiment.folder import _folder, _identity, _revisions
 from jfed.experiment.training import _checks, _running, _training
@@ -91,7 +91,7 @@ def test_after_an_upgrade_the_same_source_resumes_and_an_edited_subroutine_is_re
 
 def test_in_one_installation_the_program_shows_what_the_source_does_not(folder, monkeypatch):
     monkeypatch.setattr(optax, "stateless", lambda function: optax.scale(0.5))
-    with pytest.raises(ValueError, match=r"ours has changed \(its rounds or its evaluation"):
+    with pytest.raises(ValueError, match=r"ours has changed \(a function or a variable that its training"):
         ours_in(folder)
 
 
@@ -281,3 +281,17 @@ def test_the_model_of_each_client_is_kept_and_loads_by_the_name_of_its_model(tmp
     assert np.mean(hits) == pytest.approx(result.final("fedper")[0])
     with pytest.raises(ValueError, match="no global model, so give client=0"):
         experiment.load_model(tmp_path, "fedper")
+
+
+@pytest.mark.slow
+def test_a_change_that_only_the_program_of_the_loss_shows_is_blamed_on_model_and_loss(tmp_path):
+    path = tmp_path / "scale.txt"
+
+    def loss(params, batch, key):
+        return float(path.read_text()) * models.cross_entropy(MODEL)(params, batch, key)
+
+    path.write_text("1")
+    compared(["fedavg"], tmp_path / "a", loss=loss, rounds=1)
+    path.write_text("2")
+    with pytest.raises(ValueError, match=r"fedavg has changed \(its model, its loss or its metrics\)"):
+        compared(["fedavg"], tmp_path / "a", loss=loss, rounds=1, resume=True)

@@ -193,6 +193,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg", "fedavg"], {}, "each needs its own label"),
         (["fedavg"], {"learning_rte": 0.1}, "no value of any method; do you mean learning_rate?"),
         (["fedavg"], {"mu": 0.1}, r"mu=...\): this is no value of any method"),
+        (["fedavg"], {"work": lambda loss: None, "batch_size": 5}, "the `work` that you give does not take it"),
         (["fedavg:mu=0.1", "fedprox"], {}, "no value of fedavg:mu=0.1"),
         (["fedavg"], {"tune": {"learning_rate": 0.1}}, "give a list of values"),
         (["fedavg"], {"tune": {"num_clients": [2, 3]}}, "no value of any method to tune"),
@@ -256,10 +257,12 @@ def test_tables_mark_the_best_of_each_setting_and_keep_names_as_text():
     cells = [(method, setting) for setting in ("a", "b") for method in ("=x_1%", "y|")]
     values = np.array([[1.0, 2.0], [3.0, 4.0], [5.0, 6.0], [7.0, np.nan]])
     column = _tables.Column("accuracy, %", list(values), max, "diverged")
-    latex, markdown, sheet = (_tables.written(s, cells, [column], "Caption.") for s in ("latex", "markdown", "csv"))
+    latex, markdown, sheet = (
+        _tables.written(s, cells, [column], [("Caption.", 0)]) for s in ("latex", "markdown", "csv")
+    )
     assert r"=x\_1\% & 1.50 $\pm$ 0.71 & \textbf{5.50 $\pm$ 0.71} \\" in latex and r"\toprule" in latex
     assert r"| y\| | **3.50 ± 0.71** | diverged in 1 of 2 |" in markdown
-    assert "3.50 ± 0.71 (max)" in _tables.written("text", cells, [column], "Caption.")
+    assert "3.50 ± 0.71 (max)" in _tables.written("text", cells, [column], [("Caption.", 0)])
     assert list(csv.reader(io.StringIO(sheet)))[1::3] == [["'=x_1%", "a", "1.5", "0.707107"], ["y|", "b", "", ""]]
 
 

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 from helpers.small_comparisons import TEST, TRAIN, compared
 
-from jfed import experiment, messages, report
+from jfed import algorithms, compress, experiment, messages, report
 from jfed.__main__ import main
+from jfed.experiment.folder import _changes
 from jfed.experiment.training import _training
 
 MINE = """
@@ -84,6 +85,9 @@ def test_a_paper_trains_each_run_once_and_again_only_after_an_edit(trained):
     latex = Path("out/results.tex").read_text()
     assert "loss_over_pull" in latex and "main/table.tex" in latex
     assert all("paired by seed" in Path("out", file).read_text() for file in ("main/table.tex", "report.html"))
+
+    assert report.read_comparison("out/sensitivity").colours == ("FedAvg", "Ours")
+    assert "Hyperparameters: pull 0.5 (Ours)." in Path("out/main/caption.txt").read_text().splitlines()[0]
 
     trained.clear()
     command("--config paper.yaml --out out --resume")
@@ -193,3 +197,27 @@ def test_values_that_were_tuned_in_shorter_runs_are_not_reused(tmp_path):
 def test_the_command_line_replaces_a_value_in_all_experiments_and_settings(trained):
     command("--config paper.yaml --out out --experiments main --learning-rate 0.7 --seeds 1")
     assert "Learning rate: 0.7." in report.read_comparison("out/main").caption
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", _changes._OFF_BY_DEFAULT)
+def test_an_option_that_is_none_takes_and_continues_the_runs_without_it(trained, option):
+    none = {option: "none"}
+    plain, alone = compared(["fedavg"], "a", rounds=2), compared(["fedavg"], "b", rounds=2, **none)
+    np.testing.assert_equal(
+        *({n: x for n, x in one["fedavg"].items() if n in plain["fedavg"] and n != "seconds"} for one in (plain, alone))
+    )
+    trained.clear()
+    copy = compared(["fedavg"], "c", rounds=2, reuse=["a"], **none)
+    compared(["fedavg"], "a", rounds=2, resume=True, **none)
+    assert not trained and copy["fedavg"].keys() == alone["fedavg"].keys()
+
+
+@pytest.mark.slow
+def test_none_is_another_run_for_a_method_that_compresses_by_default(trained):
+    def ours(work, uplink="sign", **options):
+        return algorithms.fedavg(work, uplink=None if uplink == "none" else compress.named(uplink), **options)
+
+    compared([ours], "a", rounds=1)
+    with pytest.raises(ValueError, match="uplink was None, is 'none'"):
+        compared([ours], "a", rounds=1, uplink="none", resume=True)

@@ -144,6 +144,9 @@ class _Reader(ast.NodeVisitor):
             some = partial or None in keywords or any(isinstance(x, ast.Starred) for x in arguments)
             places = [x for x in arguments if not isinstance(x, ast.Starred)]
             signature = inspect.signature(function.value)
+            if function.value.__module__.startswith("jfed.plot.") and "path" in signature.parameters:
+                given = len(places) + len({*keywords} & {*list(signature.parameters)[:2]})
+                places = [node, *places] if given == 1 else places  # a plot may leave out its path
             try:
                 (signature.bind_partial if some else signature.bind)(*places, **dict.fromkeys(filter(None, keywords)))
             except TypeError as error:

@@ -4,6 +4,27 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "display: an experiment forgets the colours of its paper",
+        "jfed/report/_colours.py",
+        "[*result.colours, *(method",
+        "[*(method",
+        "tests/report/test_figures.py -k keeps_colour_and_dashes",
+    ),
+    Fault(
+        "display: a caption has any length",
+        "jfed/report/_captions.py",
+        "room -= len(text.split())",
+        "room -= 0",
+        "tests/experiment/test_caption.py -k under_100_words",
+    ),
+    Fault(
+        "display: none takes the runs of a method that compresses by default",
+        "jfed/experiment/folder/_changes.py",
+        "{*are_off} - has_own_default",
+        "{*are_off}",
+        "tests/experiment/test_experiments.py -k compresses_by_default",
+    ),
+    Fault(
         "first hour: bold is said to mark columns without an order",
         "jfed/report/_tables.py",
         "if has_one_order:",

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from helpers.comparison_folders import seed, write
 
-from jfed import plot, report
+from jfed import report
 from jfed.report._latex import latex
 from jfed.report._numbers import at_edge, best_index, diverged, known_order, order_of
 
@@ -29,10 +29,8 @@ def sheet(result, **options):
 
 
 @pytest.fixture
-def axes_of(monkeypatch):
-    drawn = []
-    monkeypatch.setattr(plot.bands, "save", lambda figure, *_: drawn.append(figure))
-    return lambda result, **options: result.figure("unused.png", **options) and drawn[-1].axes
+def axes_of():
+    return lambda result, **options: result.figure(**options).axes
 
 
 def legend(axes):

@@ -1,5 +1,6 @@
 """Figures can be read: ticks, colours, curves that coincide, and a key to every mark."""
 
+import dataclasses
 import json
 import re
 from pathlib import Path
@@ -10,7 +11,9 @@ from helpers.comparison_folders import RANGES, seed, write
 from matplotlib.colors import to_hex, to_rgb
 
 from jfed import plot, report
+from jfed.experiment.folder import _results
 from jfed.plot._legible import PALETTE
+from jfed.report import _layout, _paper
 
 NAN = np.nan
 
@@ -155,3 +158,39 @@ def test_the_order_of_colours_is_given_by_labels(tmp_path, drawn):
     result = write(tmp_path, {"a": [seed([0.5])], "b:x": [seed([0.6])]}, words={"methods": {"b:x": "b with x"}})
     result.figure("", order=["b:x", "a"])
     assert [line.get_color() for line in drawn[0].axes[0].lines] == [PALETTE[1], PALETTE[0]]
+
+
+def test_a_method_keeps_colour_and_dashes_in_all_figures_and_pages_of_a_paper(tmp_path):
+    looks = []
+    for name, methods in {"main": "abc", "ablation": "dc"}.items():
+        _paper.with_colours(tmp_path, write(tmp_path / name, {method: [seed([0.1, 0.5])] for method in methods}))
+        result = report.read_comparison(tmp_path / name)
+        for shown in (result, _layout.chosen(result, ["c"], None)):
+            line = shown.figure().axes[0].lines[-1]
+            looks.append((line.get_color(), line.get_linestyle()))
+        assert '"name":"c","colour":2' in report.write_page([result.folder]).read_text(encoding="utf-8")
+    assert (
+        len(set(looks)) == 1
+        and looks[0][0] == PALETTE[2]
+        and result.figure().axes[0].lines[0].get_color() == PALETTE[3]
+    )
+
+
+def test_panels_that_differ_only_in_compression_share_their_axes(tmp_path):
+    settings = {"plain": {"uplink": "none"}, "sign": {"uplink": "sign"}, "other": {"uplink": "none", "epochs": 2}}
+    cells = {("a", name): [seed([0.1, 0.2 * i], bytes_up=[i, 10**i])] for i, name in enumerate(settings, 1)}
+    result = write(tmp_path, cells)
+    plans = [plan._replace(facts={"setting": json.dumps(settings[plan.setting])}) for plan in result.plans]
+    figure = dataclasses.replace(result, plans=plans).figure(x="bytes_up")
+    plain, sign, other = ((axes.get_xlim(), axes.get_ylim()) for axes in figure.axes)
+    assert plain == sign != other and plain[0][1] >= 100e-6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("columns", "label"), [(None, "sent by clients, MB"), (["bits_up"], "bits sent by a client")])
+def test_the_figure_over_traffic_has_the_unit_of_the_table(tmp_path, capsys, columns, label):
+    facts = {"bits": "counted", "clients": "2", "uplink": "sign"}
+    result = write(tmp_path, {"a": [seed([0.1, 0.5], bytes_down=[1, 2])]}, each={"facts": facts})
+    _results._draw_over_traffic(result, "accuracy", columns)
+    assert label in result.table(columns=columns) and capsys.readouterr().out.startswith(f"over {label}: ")
+    assert (tmp_path / "accuracy_over_bits_up.pdf").exists()

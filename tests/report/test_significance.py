@@ -5,6 +5,7 @@ import io
 
 import numpy as np
 import pytest
+from helpers.comparison_folders import seed, write
 from helpers.small_comparisons import compared
 from scipy import stats
 
@@ -55,3 +56,11 @@ def test_the_same_difference_in_each_seed_is_not_called_certain():
 def test_the_caption_says_when_seeds_are_too_few():
     unclear = _significance.paired(np.array([1.0, 3.0]), np.array([1.5, 1.0]))
     assert "2 seeds are too few to tell" in _significance._note([unclear], "accuracy", "FedAvg")
+
+
+def test_four_settings_with_wide_intervals_fit_one_latex_table(tmp_path):
+    rng = np.random.default_rng(0)
+    cells = {(m, s): [seed([0.5 + 0.05 * x]) for x in rng.random(3)] for s in "wxyz" for m in ("FedAvg", "SCAFFOLD")}
+    result = write(tmp_path, cells)
+    latex = result.table(style="latex", columns=["accuracy"], against="FedAvg")
+    assert latex.count(r"\toprule") == 1 and r"SCAFFOLD\\$-$ FedAvg" in latex

@@ -90,10 +90,10 @@ def _of_training(cell: "Cell") -> list[str]:
         return []
     options = [name for name in names("sgd", "recipe") if name in _by_name.takes(cell.work) and _has(cell, name)]
     options = [name for name in options if name != "epochs" or "local_steps" not in options]
-    return [name for name in options if not _reads(cell.method, name)]
+    return [name for name in options if not reads(cell.method, name)]
 
 
-def _reads(method: Callable, name: str) -> bool:
+def reads(method: Callable, name: str) -> bool:
     """Whether a method has an argument for a value, which its code may read."""
     parameter, function = _by_name.named(method).get(name), _marks.behind_declaration(_marks.behind_partial(method))
     if parameter is None or not inspect.isfunction(function):
@@ -114,7 +114,7 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
     """What must act on the method of a cell for its caption to be true."""
     declaration = _declaration.of(algorithm)
     takes_cohort = "cohort" in cell.given and "cohort" in _by_name.takes(cell.sampler)
-    idle = ["cohort"] if takes_cohort and not (_reads(cell.sampler, "cohort") or _reads(cell.method, "cohort")) else []
+    idle = ["cohort"] if takes_cohort and not (reads(cell.sampler, "cohort") or reads(cell.method, "cohort")) else []
     if not is_watched(cell):
         sends_nothing = not declaration.has_server and cell.declared.clients != "all"
         idle += ["downlink"] if sends_nothing and _has(cell, "downlink") else []
@@ -124,7 +124,7 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
     parts["steps"] = [name for name in training if name in _OF_STEPS]
     as_texts = _by_name.named_by_users({**cell.values, "method": cell.method})
     for name in (name for name in _TRANSFORMS if _has(cell, name)):
-        if not (name in as_texts and isinstance(cell.values.get(name), str) and _reads(cell.method, name)):
+        if not (name in as_texts and isinstance(cell.values.get(name), str) and reads(cell.method, name)):
             parts[name] = [name]
     if cell.threat is not None and "attack" in cell.threat.names and _has(cell, "attack"):
         parts["attack"] = ["attack"]

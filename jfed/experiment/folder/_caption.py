@@ -9,18 +9,21 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from jfed import algorithms
+from jfed import _marks, algorithms
 from jfed._training import _declaration
 from jfed.experiment import _by_name, _dp_fedavg, _words
 from jfed.experiment._attacks import factories
 from jfed.experiment._described import described
 from jfed.experiment._workloads.evaluation import examples_by_client
 from jfed.experiment._workloads.workload import Facts, Outline
+from jfed.experiment._wrappers import witness
 from jfed.experiment._wrappers.server import SERVER
 from jfed.experiment.cell import Cell
+from jfed.experiment.folder import _user_code
 from jfed.experiment.folder._differences import each
 from jfed.experiment.options import OPTIONS, STANDARDISE, names
 from jfed.experiment.training._checks import Traced
+from jfed.report import _captions
 from jfed.report._cells import Plan, key_of
 from jfed.report._label_words import Words
 
@@ -81,6 +84,19 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Some or all results precede a change: {accepted}.]",
     "[An earlier call says: {caption}]",
 )
+_RANKS = {  # of facts, for `report/_captions`; all others are OF_TRAINING
+    name: rank
+    for rank, names_of_facts in {
+        _captions.FIRST: "hyperparameters",
+        _captions.OF_METHODS: "accepted grid",
+        _captions.OF_SETTING: "protocol data graph model problem online rounds partition uplink downlink compressor "
+        "privacy guarantee attack aggregator",
+        _captions.DETAIL: "note words tokens weights standardised precision remat attack_values bulyan tested test "
+        "definitions costs validation tuned validated every",
+    }.items()
+    for name in names_of_facts.split()
+}
+_LONGEST_VALUE = 40  # characters of a user's text that is named as a hyperparameter
 _OF_BATCHES = {"drop_last": ("kept", "dropped"), "shuffle": ("their stored", "a random"), "batches": ("", "given")}
 _LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods
 _OF_THREATS = ("attackers", "attack_start", "attack_end", "attack_values", "byzantine", "bulyan", "root")
@@ -148,9 +164,14 @@ def tuned_with(cell: Cell, rounds: int) -> Facts:
     return {"validation": cell.workload.tuning_text() + f", in runs of {rounds} rounds" * (rounds != cell.rounds)}
 
 
-def caption(
+def caption(plans: Sequence[Plan], last: float, **options: Any) -> str:
+    """The whole text of `sentences`."""
+    return _captions.whole(sentences(plans, last, **options))
+
+
+def sentences(
     plans: Sequence[Plan], last: float, *, kind: str = "last", words: Words | None = None, metric: str = ""
-) -> str:
+) -> list[_captions.Sentence]:
     """Writes the caption of a comparison.
 
     Args:
@@ -161,7 +182,7 @@ def caption(
       metric: that of the comparison; the target of an accuracy is given in per cent, as in its table.
 
     Returns:
-      The sentences of all cells whose facts are known.
+      The sentences of all cells whose facts are known, each with its rank.
     """
     labels = (words or Words()).of_cells(list(map(key_of, plans)))
     plans = [plan._replace(method=m, setting=s) for plan, (m, s) in zip(plans, labels, strict=True)]
@@ -171,7 +192,7 @@ def caption(
     )
     known = _without_clients(known)
     seeds = each([(plan, str(plan.seeds)) for plan in plans], plans)
-    sentences = ["One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds."]
+    found = [("One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds.", _captions.FIRST)]
 
     def filled(part: re.Match) -> str:
         before, name, after = re.split("[{}]", part[1])
@@ -187,13 +208,29 @@ def caption(
     else:
         count = last if last > 1 else f"{100 * last:g} % of"
         result = f"A result is the mean of a run's last {count} evaluations[; rounds between evaluations: {{every}}]."
-    sentences += [re.sub(r"\[(.*?)\]", filled, sentence) for sentence in (*_SENTENCES, result)]
-    text = " ".join(sentence.strip() for sentence in sentences if sentence.strip("."))
-    return re.sub(rf"(?<![\w.,-])(?<!of )1 {_NOUNS}", _singular, text)
+    for form in (*_SENTENCES, result):
+        text = re.sub(r"\[(.*?)\]", filled, form)
+        if text.strip("."):
+            text = re.sub(rf"(?<![\w.,-])(?<!of )1 {_NOUNS}", _singular, text.strip())
+            is_flattering = form is result and kind == "best"
+            found.append((text, _captions.OF_METHODS if is_flattering else _rank(form, known)))
+    return found
+
+
+def _rank(form: str, plans: Sequence[Plan]) -> int:
+    """The lowest rank of a sentence's facts. A value of training in which the methods of a setting differ is theirs."""
+    ranks = [_captions.DETAIL]
+    for name in re.findall(r"{(\w+)}", form):
+        texts = {(plan.setting, plan.facts[name]) for plan in plans if plan.facts.get(name)}
+        differs = len(texts) > len({setting for setting, _ in texts})
+        rank = _RANKS.get(name, _captions.OF_TRAINING)
+        ranks += [_captions.OF_METHODS if differs and rank == _captions.OF_TRAINING else rank] if texts else []
+    return min(ranks)
 
 
 def _singular(found: re.Match) -> str:
-    return f"{'One' if found.string[: found.start()].endswith('. ') else 'one'} {found[1]}"
+    before = found.string[: found.start()]
+    return f"{'One' if not before or before.endswith('. ') else 'one'} {found[1]}"
 
 
 def _in_words(stored: Facts, metric: str, data_sets: set[str | None]) -> Facts:
@@ -318,9 +355,7 @@ def _training(cell: Cell, values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
-    """The numbers and names that a declared method takes itself."""
-    if not _by_name.is_declared(cell.method):
-        return ""
+    """The numbers and names that a method takes itself."""
     said = {"num_clients", "bytes_of_example", *cell.links, *STANDARDISE}
     said |= {"duration"} if cell.system.fleet is not None else set()
     said |= cell.workload.stated()
@@ -331,10 +366,23 @@ def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())
     if of_server := SERVER.reads(cell):
         taken |= {"server", *of_server}
-    own = {name: x for name, x in values.items() if name in taken - said}
+    own = {name: x for name, x in values.items() if name in taken - said} if _by_name.is_declared(cell.method) else {}
+    own |= {name: x for name, x in _of_users_function(cell, values).items() if name not in said}
     own |= {_by_name.spelled(cell.method, name): x for name, x in getattr(cell.method, "keywords", {}).items()}
     plain = {name: x for name, x in own.items() if isinstance(x, str | int | float)}
     return "; ".join(f"{name.replace('_', ' ')}={_word(x)}" for name, x in plain.items())
+
+
+def _of_users_function(cell: Cell, values: Mapping[str, Any]) -> dict[str, Any]:
+    """The values and the defaults that the code of a user's method reads, except the options of `compare`."""
+    if not _user_code.is_users_function(_marks.behind_declaration(_marks.behind_partial(cell.method))):
+        return {}
+    left_out = {*OPTIONS, *cell.tune, *cell.grid, *cell.workload.by_name()}
+    own = {name: values.get(name, parameter.default) for name, parameter in _by_name.named(cell.method).items()}
+    own = {name: x for name, x in own.items() if name not in left_out and witness.reads(cell.method, name)}
+    return {
+        name: x for name, x in own.items() if not isinstance(x, str) or (0 < len(x) <= _LONGEST_VALUE and "; " not in x)
+    }
 
 
 def _tested(cell: Cell, traced: Traced) -> str:

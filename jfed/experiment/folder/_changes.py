@@ -27,6 +27,8 @@ from jfed.report._folder import _flat
 
 _OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.", "scenario.")
 
+_OFF_BY_DEFAULT = ("uplink", "downlink", "privacy", "secure_sum", "aggregator", "attack")
+
 ANEW = "give --retrain-changed or retrain_changed=True, which sets its runs aside"
 """How to train a method anew and lose no run."""
 
@@ -77,6 +79,14 @@ def has_changed(cell: Cell, stored: Description, current: Description) -> bool:
     return bool(
         differences(cell, stored, current) or _revisions.since(old.revisions, new.revisions) or _of_untraced(old, new)
     )
+
+
+def switched_off(cell: Cell, first: Mapping[str, Any], second: Mapping[str, Any]) -> set[str]:
+    """The options that one of two configs of a cell leaves out and the other gives as "none", which means the same."""
+    has_own_default = _by_name.named_by_users(_identity.values_of(cell)) | cell.declared.usual.keys()
+    has_own_default |= {name for name, one in _by_name.named(cell.method).items() if one.default is not None}
+    are_off = (name for name in _OFF_BY_DEFAULT if all(x.get(name) in (None, "none") for x in (first, second)))
+    return set() if cell.following else {*are_off} - has_own_default
 
 
 def other_order(folder: Path, order: Callable | None) -> str:
@@ -132,7 +142,9 @@ def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
 def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     """The changes of the user's code. In one installation, the program also shows those that its text does not."""
     is_comparable = bool(old.program) and old.traced_with == new.traced_with and not _identity.is_all_by_name(cell)
-    of_program = "its rounds or its evaluation compute something else, by a function or a variable that they read"
+    of_program = "a function or a variable that its training or its evaluation reads"
+    if old.model and new.model and old.model != new.model:
+        of_program = "its model, its loss or its metrics"
     source = new.source or {}
     if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
@@ -158,6 +170,7 @@ def _without_harmless(cell: Cell, stored: Mapping[str, Any], current: Mapping[st
             was[name] = current.get(name)  # only the text or the name of a function has changed
         elif names_file and _spelling.without_paths(value) == _spelling.without_paths(str(was.get(name))):
             was[name] = current.get(name)  # its file has moved
+    was |= {name: current.get(name) for name in switched_off(cell, stored, current)}
     own_arguments = _by_name.named_by_users(values) & {*names("model"), "together"}
     was |= {name: current.get(name) for name in names(for_speed=True) if name not in own_arguments}
     uses_rounds = any("rounds" in _by_name.takes(values.get(name)) for name in FUNCTIONS) or cell.private is not None

@@ -9,7 +9,7 @@ import numpy as np
 from jfed import _stopwatch, report
 from jfed._storage import _files
 from jfed.experiment.folder import _folder, _repeat
-from jfed.report import _attacks, _budgets, _columns, _figures, _layout, _numbers, _sensitivity, _tables
+from jfed.report import _attacks, _budgets, _captions, _columns, _figures, _layout, _numbers, _sensitivity, _tables
 from jfed.report._cells import TUNING_CURVES, key_of, seed_folder
 
 _OF_TOKENS = ("trained_tokens", "bytes_sent", "seconds_on_internet", "seconds_on_ethernet", "seconds_on_nvlink")
@@ -49,7 +49,7 @@ def _write(result: report.Comparison, look: Look) -> list[str]:
     if saved := {name: x for name, x in {"columns": columns, "against": look.against}.items() if x}:
         with _folder.locked(folder):
             _repeat.save_table(folder, saved)
-    _files.write(folder / "caption.txt", result.caption + "\n")
+    _files.write(folder / "caption.txt", "".join(f"{x}\n" for x in _captions.split(_captions.of(result)) if x))
     if references := result.bibtex():
         _files.write(folder / "references.bib", references + "\n")
     name = re.sub(r"[/\\]", "-", result.metric)
@@ -64,14 +64,7 @@ def _write(result: report.Comparison, look: Look) -> list[str]:
             path = shown.figure(folder / f"{name}_over_time.{ending}", x="simulated_seconds", methods=timed)
         print(f"over simulated time: {path}")
     counts_bits = any("bits" in plan.facts for plan in shown.plans) and not _columns.has_tokens(shown)
-    for cost in ("bits_up", "bits_both", "gradient_calls") if counts_bits else ():
-        ends = [cell.curves[cost].max() for cell in shown.cells if cost in cell.curves]
-        if len(ends) == len(shown.cells):
-            for ending in ("png", "pdf"):
-                path = shown.figure(
-                    folder / f"{name}_over_{cost}.{ending}", x=cost, log_x=0 < 30 * min(ends) < max(ends)
-                )
-            print(f"over {_columns.label_of(shown, cost)[0]}: {path}")
+    over_traffic = _draw_over_traffic(shown, name, columns) if counts_bits else []
     for cost in _OF_TOKENS if _columns.has_tokens(shown) else ():
         _draw_over(shown, cost, name)
     if _budgets.has_several(shown):
@@ -93,7 +86,7 @@ def _write(result: report.Comparison, look: Look) -> list[str]:
         print(f"durability: {report.plot_durability(result, folder / 'durability.pdf')}")
     print(f"page: {report.write_page([folder])}")
     print(shown.figure(folder / f"{name}.pdf"))
-    return sensitivities or [name]
+    return (sensitivities or [name]) + over_traffic[:1]
 
 
 def _draw_sensitivities(result: report.Comparison, name: str) -> list[str]:
@@ -105,6 +98,23 @@ def _draw_sensitivities(result: report.Comparison, name: str) -> list[str]:
             for ending in ("png", "pdf"):
                 path = _sensitivity.figure(result, result.folder / f"{drawn[-1]}.{ending}", result.metric, option, {})
             print(f"over {option}: {path}")
+    return drawn
+
+
+def _draw_over_traffic(result: report.Comparison, name: str, columns: Sequence[str] | None) -> list[str]:
+    """Draws the metric over what is sent, in the unit of the table, and over gradients; returns the figures' names."""
+    in_bits = any(column.startswith("bits_") for column in columns or _columns.usual(result))
+    unit, drawn = "bits" if in_bits else "bytes", []
+    for cost in (f"{unit}_up", f"{unit}_both", "gradient_calls"):
+        ends = [cell.curves[cost].max() for cell in result.cells if cost in cell.curves]
+        if len(ends) < len(result.cells):
+            continue
+        drawn.append(f"{name}_over_{cost}")
+        for ending in ("png", "pdf"):
+            path = result.figure(result.folder / f"{drawn[-1]}.{ending}", x=cost, log_x=0 < 30 * min(ends) < max(ends))
+            if cost.startswith("bytes_"):  # papers may include it by the name that earlier releases gave it
+                _files.write(result.folder / f"{name}_over_{cost.replace('bytes', 'bits')}.{ending}", path.read_bytes())
+        print(f"over {_columns.label_of(result, cost)[0]}: {path}")
     return drawn
 
 
@@ -122,7 +132,7 @@ def _write_tuning(result: report.Comparison) -> None:
             is_chosen.append("yes" * (values.items() <= cell.tuned.items()))
     if tuned:
         columns: dict[str, Any] = {"values": tried, f"validation {result.metric}": scores, "chosen": is_chosen}
-        text = _tables.written("csv", keys, [_tables.Column(*column) for column in columns.items()], "")
+        text = _tables.written("csv", keys, [_tables.Column(*column) for column in columns.items()], [])
         _files.write(result.folder / "tuning.csv", text + "\n")
 
 

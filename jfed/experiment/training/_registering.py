@@ -17,7 +17,7 @@ from jfed.experiment import _by_name, _released
 from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _set_aside
 from jfed.experiment.training._tasks import Call, Task
 from jfed.experiment.training._training import Goal
-from jfed.report import _caveats, _doubts
+from jfed.report import _captions, _caveats, _doubts
 from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._label_words import read_words
 
@@ -205,8 +205,8 @@ def write_index(whole: report.Run, call: Call, plans: Sequence[Plan]) -> None:
 
 def _save_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
     kind, words = about.get("result", "last"), read_words(about)
-    caption = _caption.caption(plans, about["last"], kind=kind, words=words, metric=about["metric"])
-    _folder.write_index(whole, plans, about | {"caption": caption})
+    sentences = _caption.sentences(plans, about["last"], kind=kind, words=words, metric=about["metric"])
+    _folder.write_index(whole, plans, about | {"caption": _captions.whole(sentences), "sentences": sentences})
 
 
 def leave_out_unfinished(whole: report.Run, call: Call) -> None:

@@ -130,6 +130,7 @@ def _is_equal(task: Task, stored: Description, goal: Goal) -> bool:
     if stored.begun_in != _formats.COMPARISON or own.begun_in != _formats.COMPARISON or stored.accepted:
         return False
     differing = {name for name in {*stored.config, *own.config} if _entry(stored, name) != _entry(own, name)}
+    differing -= _changes.switched_off(cell, stored.config, own.config)
     if not all(_is_default_in_one(cell, name, _entry(stored, name), _entry(own, name)) for name in differing):
         return False
     draws_tests = isinstance(cell.clients.test, float) or "hold_out" in stored.config
