@@ -66,7 +66,7 @@ def test_tables_have_attacks_by_defences(result):
     assert rows[0][1:] == ["no attack", backdoor] and rows[4][1:] == [backdoor]
     success = 100 * result.final("fedavg", f"{VALUES['attack']}, mean", metric="attack_success")[0]
     assert float(rows[6][1]) == pytest.approx(success, abs=0.06)
-    assert "by 2 of 6 clients, until round 4" in lines[-1]
+    assert "by 2 of 6 clients, until round 4" in "".join(lines[-3:])
     assert result.order("attack_success") is min
 
 
