@@ -1,6 +1,7 @@
 """What a run shows on the terminal: progress, tables, numbers a person can read."""
 
 import contextlib
+import importlib.util
 import math
 import re
 import sys
@@ -9,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from jfed import _stopwatch, _validate
+from jfed import _display, _stopwatch, _validate
 
 _CONTROLS = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # all but the end of a line
 
@@ -31,14 +32,15 @@ def progress(
     """
     _validate.positive("progress", "total", total, "give the number of rounds")
     from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
     console = Console(stderr=True)
-    live = writer and (console.is_jupyter or (console.is_terminal and not console.is_dumb_terminal))
+    if console.is_jupyter:
+        live = writer and importlib.util.find_spec("ipywidgets") is not None  # without which rich only warns
+    else:
+        live = writer and console.is_terminal and not console.is_dumb_terminal
     description = escape_controls(description)
-    words = [TextColumn(text, markup=False) for text in ("{task.description}", "{task.fields[status]}")]
-    bar = Progress(words[0], BarColumn(), MofNCompleteColumn(), words[1], console=console) if live else None
-    task = bar.add_task(description, total=total, completed=start, status="") if bar else None
+    bar, room = _bar(console, description, total) if live else (None, 0)
+    task = bar.add_task("", total=total, completed=start, status="") if bar else None
     done, shown = start, -math.inf
     seen = deque([(_clock(), start)], maxlen=50)  # recent times, for a rate that follows changes
 
@@ -50,16 +52,38 @@ def progress(
             return
         shown = now
         rate = (done - seen[0][1]) / max(seen[-1][0] - seen[0][0], 1e-9)
-        left = f"{human_seconds((total - done) / rate)} left" if rate > 0 and done < total else ""
-        texts = [f"{rate:.3g} {unit}/s", left, *(f"{name} {_cell(value)}" for name, value in metrics.items())]
-        status = escape_controls(" · ".join(filter(None, texts)))
+        left = (total - done) / rate if rate > 0 else 0
+        texts = [f"{rate:.3g} {unit}/s", f"{human_seconds(left)} left" * (left >= 1)]
+        texts = [escape_controls(x) for x in (*texts, *(f"{name} {_cell(x)}" for name, x in metrics.items()))]
         if bar:
-            bar.update(task, completed=done, status=status)
+            bar.update(task, completed=done, status=_status(texts, room))
         else:
-            print(f"{description} {done}/{total} {unit} · {status}", file=sys.stderr, flush=True)
+            print(f"{description} {done}/{total} {unit} · {_status(texts, math.inf)}", file=sys.stderr, flush=True)
 
     with bar or contextlib.nullcontext():
         yield advance
+
+
+def _bar(console: Any, description: str, total: int) -> tuple[Any, int]:
+    """A bar with its count and its time, for which a long description loses its middle; and the columns left."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+    half, width = console.width // 5, console.width // 8
+    if len(description) > 2 * half + 1:
+        description = f"{description[:half]}…{description[len(description) - half :]}"
+    title = TextColumn(description.replace("{", "{{").replace("}", "}}"), markup=False)
+    status = TextColumn("{task.fields[status]}", markup=False)
+    bar = Progress(title, BarColumn(width), MofNCompleteColumn(), TimeElapsedColumn(), status, console=console)
+    return bar, console.width - width - len(f"{description}  {total}/{total} 0:00:00 ")
+
+
+def _status(texts: list[str], room: float) -> str:
+    """Joins the rate, the time left and the metrics. For room, the rate goes first, and the last metric last."""
+    for place in (0, *range(2, len(texts) - 1), 1, -1):
+        if len(" · ".join(filter(None, texts))) <= room:
+            break
+        texts[place] = ""
+    return " · ".join(filter(None, texts))
 
 
 def _clock() -> float:
@@ -68,7 +92,7 @@ def _clock() -> float:
 
 
 def table(title: str, rows: list[Mapping[str, Any]]) -> str:
-    """A table as text, its columns the keys in order of appearance; numbers to four digits.
+    """A table as text, its columns the keys in order of appearance; numbers to four digits. A notebook formats it.
 
     >>> print(table("Uplink", [{"method": "FedAvg", "sent": "7.0 MB"}, {"method": "top-k", "accuracy": 0.85}]))
     Uplink
@@ -91,12 +115,16 @@ def grid(title: str, head: list[str], rows: list[list[Any]], numeric: list[bool]
     fields = Table(box=box.SIMPLE_HEAD)
     for name, is_numeric in zip(head, numeric or [False] * len(head), strict=True):
         fields.add_column(name, justify="right" if is_numeric else "left", no_wrap=True)
-    for row in rows:
-        fields.add_row(*map(_cell, row))
-    console = Console(width=10_000, color_system=None, force_terminal=False, markup=False, emoji=False, highlight=False)
+    texts = [list(map(_cell, row)) for row in rows]
+    for row in texts:
+        fields.add_row(*row)
+    plain: dict[str, Any] = dict.fromkeys(("force_terminal", "force_jupyter", "markup", "emoji", "highlight"), False)
+    console = Console(width=10_000, color_system=None, **plain)
     with console.capture() as capture:
         console.print(fields)
-    return "\n".join(line.rstrip() for line in [escape_controls(title), *capture.get().splitlines()] if line.strip())
+    title = escape_controls(title)
+    lines = [line.rstrip() for line in [title, *capture.get().splitlines()] if line.strip()]
+    return _display.text("\n".join(lines), _display.table(title, head, texts))
 
 
 def escape_controls(text: Any) -> str:

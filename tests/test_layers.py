@@ -19,13 +19,16 @@ GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "m
 GROUND |= {"_cpu", "_distributed", "_hub", "_jax", "_programs", "_reverse", "_training", "_user_code"}
 GROUND |= {
     "_axis",
+    "_display",
     "_hardware",
+    "_interrupts",
     "_machine",
     "_marks",
     "_moved",
     "_noise",
     "_origins",
     "_sizes",
+    "_status_line",
     "_stopwatch",
     "_tangents",
     "_torch",
@@ -71,7 +74,10 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {room: DOORS | {"experiment", "report", "_distributed", "_machine", "_stopwatch"} for room in DOORS}
+    | {
+        room: DOORS | {"experiment", "report", "_distributed", "_machine", "_status_line", "_stopwatch"}
+        for room in DOORS
+    }
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 

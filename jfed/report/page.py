@@ -16,11 +16,11 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed import _display, _validate
 from jfed._storage import _files
 from jfed._terminal import escape_controls
 from jfed.plot._legible import PALETTE
-from jfed.report import _doubts, _paper
+from jfed.report import _captions, _colours, _doubts, _paper
 from jfed.report._numbers import order_of
 from jfed.report._page_charts import charts, unit_of, words
 from jfed.report._page_results import Value, results_of, results_of_curves, stated
@@ -32,6 +32,7 @@ _Folders = Sequence[_Path | tuple[str, _Path]] | Mapping[str, _Path]
 
 _HERE = Path(__file__).parent
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+_FRAME = '<div><iframe sandbox="allow-scripts" style="width:100%;height:80vh;border:0" srcdoc="{}"></iframe></div>'
 _PLOTS = 4_000_000  # bytes of plots that a page may hold
 _IMAGES = {".png": "image/png", ".svg": "image/svg+xml"}
 _MANY = 8  # of more runs, only the best have a card, and outside a comparison a colour
@@ -48,7 +49,7 @@ def write_page(folders: _Folders, path: _Path | None = None) -> Path:
     `folders` are run folders, those of experiments with seeds or cells, or those of comparisons. Runs are named by the
     settings in which they differ, unless a dict or pairs name them: `{"ours": "runs/a", "fedavg": "runs/b"}`. Returns
     the `path` of the HTML file, by default `report.html` in the first folder. The page of the single folder of a file
-    with `experiments` has their tables and figures.
+    with `experiments` has their tables and figures. A notebook shows the path as the page.
 
     A sortable table lists the runs. The methods of a comparison have the colours of its figure; of more than eight
     other runs, the best eight have a colour. The label distributions are those of the first seed, for at most 100
@@ -95,7 +96,7 @@ def _saved(path: Path, page: str) -> Path:
         _files.write(path, page)
     except OSError as error:
         raise ValueError(f"write_page({path}): cannot be written ({error.strerror}); name another --out.") from error
-    return path
+    return _display.file(path, lambda: ({"text/html": _FRAME.format(html.escape(page))}, {}))
 
 
 def _page(folders: Sequence[Folder], reload: float | None) -> str:
@@ -107,17 +108,14 @@ def _page(folders: Sequence[Folder], reload: float | None) -> str:
         results += (own := results_of(folder, metric))
         of_curves += results_of_curves(folder, own)
     ranking = _ranking(folders, results, metric)
-    colours = _colours(entries, ranking, has_figures=len(folders) == 1 and folders[0].comparison is not None)
+    colours = _colours_of(entries, ranking, folders[0].comparison if len(folders) == 1 else None)
     drawn = charts(entries, metric, [{name: (x.text, x.mean) for name, x in own.items()} for own in of_curves])
+    captions = dict.fromkeys(_captions.split(_captions.of_table(result)) for result in _comparisons(folders))
     status = "live" if reload else "" if all(folder.finished for folder in folders) else "not finished"
     parts = [
         f"<h1>{_text(title)}{f' <small>{status}</small>' if status else ''}</h1>",
         _headline(folders, metric, results, ranking, colours),
-        *(
-            f"<p class=note>{_text(text)}</p>"
-            for text in dict.fromkeys(c.description for c in _comparisons(folders))
-            if text
-        ),
+        *(f"<p class=note>{_text(text)}</p>" for parts in captions for text in parts if text),
         _warnings(folders),
         "<noscript><p>The plots of this page need JavaScript; the tables do not.</p></noscript>",
         _section("Curves", "curves", drawn, '<div id="controls"></div>'),
@@ -172,12 +170,14 @@ def _ranking(folders: Sequence[Folder], results: Sequence[dict[str, Value]], met
     return sorted(known, key=numbers.__getitem__, reverse=order is max)
 
 
-def _colours(entries: Sequence[Entry], ranking: Sequence[int], *, has_figures: bool) -> list[int | None]:
+def _colours_of(entries: Sequence[Entry], ranking: Sequence[int], result: Comparison | None) -> list[int | None]:
     """A method has one colour in all settings, which is that of its figures; of many runs, the worse ones have none."""
     names = list(dict.fromkeys(entry.name for entry in entries))
     best = list(dict.fromkeys([entries[i].name for i in ranking] + names))
-    if has_figures:
-        holders = {names.index(name) % len(PALETTE): name for name in reversed(best)}
+    if result is not None:
+        order = _colours.order(result)
+        places = {entry.name: order.index(plan.method) for entry, plan in zip(entries, result.plans, strict=True)}
+        holders = {places[name] % len(PALETTE): name for name in reversed(best)}
     else:
         holders = dict(enumerate(best[:_MANY] if len(names) > _MANY else names))
     colours = {name: colour for colour, name in holders.items()}
@@ -334,6 +334,8 @@ def _plots(folders: Sequence[Folder]) -> str:
             captions[path] = f"{folder.name}: " * (len(folders) > 1) + os.path.relpath(str(path), str(folder.path))
     figures, left_out, room = [], [], _PLOTS
     for path, caption in captions.items():
+        if "_over_bits_" in path.name and path.with_name(path.name.replace("_over_bits_", "_over_bytes_")) in captions:
+            continue  # a copy under its earlier name
         if path.stat().st_size > room:
             left_out.append(caption)
             continue
