@@ -5,7 +5,7 @@ more side by side (`vectorised()`) it takes several times as long, since every c
 
 Command: python benchmarks/client_maps.py
 
-Expected: a round of 1000 clients takes five times as long with `vectorised()` as with `lanes(16)`.
+Expected: a round of 1000 clients takes about nine times as long with `vectorised()` as with `lanes(16)`.
 """
 
 import functools

@@ -22,7 +22,7 @@ from jfed import algorithms, data, local, models, report, sampling, systems
 def main() -> None:
     """Times rounds with and without the clock in turn, and prints the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--clients", type=int, default=1_000_000)
+    parser.add_argument("--clients", "--num-clients", type=int, default=1_000_000)
     parser.add_argument("--cohort", type=int, default=10_000)
     parser.add_argument("--repeats", type=int, default=15)
     parser.add_argument("--smoke", action="store_true", help="few clients and repeats")

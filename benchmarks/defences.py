@@ -135,7 +135,9 @@ def measured(name: str, defence: Defence, stack: Tree, matrix: np.ndarray, model
 def main() -> None:
     """Prints a row for each defence."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--clients", type=int, default=100, help="updates of a round, of which a fifth are malicious")
+    parser.add_argument(
+        "--clients", "--num-clients", type=int, default=100, help="updates of a round, of which a fifth are malicious"
+    )
     parser.add_argument("--turns", type=int, default=5, help="timed repeats of all versions")
     parser.add_argument("--only", nargs="+", default=[], metavar="DEFENCE", help="defences to measure, by name")
     parser.add_argument("--smoke", action="store_true", help="small updates, and one turn")

@@ -102,7 +102,9 @@ def last_error(done: subprocess.CompletedProcess) -> str:
 def main() -> None:
     """Measures each row in a process of its own and prints the tables."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=int, nargs="+", default=[64, 256, 1024], help="numbers of peers")
+    parser.add_argument(
+        "--peers", "--num-clients", type=int, nargs="+", default=[64, 256, 1024], help="numbers of peers"
+    )
     parser.add_argument(
         "--topologies",
         nargs="+",

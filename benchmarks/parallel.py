@@ -355,7 +355,9 @@ def main(argv: list[str]) -> None:
         choices=SCHEMES,
         help="ways to split the model, by default all; one device is always measured",
     )
-    parser.add_argument("--devices", nargs="+", type=int, choices=DEVICES, default=DEVICES, help="virtual CPU devices")
+    parser.add_argument(
+        "--devices", "--num-clients", nargs="+", type=int, choices=DEVICES, default=DEVICES, help="virtual CPU devices"
+    )
     parser.add_argument("--peak", type=float, help="peak TFLOP/s in bfloat16 of an unknown GPU")
     parser.add_argument("--seconds", type=float, default=240.0, help="time limit of the gpu part")
     parser.add_argument("--out", type=Path, help="JSON file for the raw numbers")

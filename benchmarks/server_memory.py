@@ -63,7 +63,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kind", choices=METHODS, default="plain")
     parser.add_argument("--arrays", type=int, default=10, help="of the model")
-    parser.add_argument("--nodes", type=int, nargs=2, default=(3, 11))
+    parser.add_argument("--nodes", "--num-clients", type=int, nargs=2, default=(3, 11))
     parser.add_argument("--serve", type=int, nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:

@@ -130,7 +130,7 @@ def main() -> None:
     """Prints a line for each graph and optimizer, and the peak memory of the process."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("graph", choices=["cora", "random"])
-    parser.add_argument("--clients", type=int, default=10)
+    parser.add_argument("--clients", "--num-clients", type=int, default=10)
     parser.add_argument("--edges", type=int, nargs="+", default=[1_200_000])
     parser.add_argument("--skew", type=float, default=0.0, help="of the sizes of a random graph's clients")
     parser.add_argument("--optimizers", nargs="+", choices=list(RATES), default=list(RATES))

@@ -27,7 +27,7 @@ METHODS = ("FedAvg", "FedBuff", "FedAsync")
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -44,6 +44,7 @@ class Config(experiment.Options):
     sigma: float = 1.5  # of the logarithm of a client's seconds a step
     target: float = 0.8  # test accuracy
     points: int = 50  # evaluations on each curve
+    model: str = "mlp:50"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -61,14 +62,15 @@ SMOKE = {
 
 def main(config: Config) -> None:
     """Trains each method for the same number of updates, then shows the time to the target accuracy."""
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha)
     result = experiment.compare(
         "async_vs_sync",
         config,
         {name: methods_of(config)[name] for name in config.methods},
-        "mlp:50",
-        data.by_owner(train, owner, num_classes=10),
+        config.model,
+        data.by_owner(train, owner, num_classes=dataset.num_classes),
         test,
         rounds=config.updates,
         grid={"learning_rate": config.learning_rates},

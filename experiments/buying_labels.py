@@ -24,7 +24,7 @@ from jfed import algorithms, clients, data, experiment, incentives, local, model
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -37,7 +37,8 @@ class Config(experiment.Options):
     epochs: int = 2
     batch_size: int = 20
     learning_rate: float = 0.1
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
+    num_clients: int = 100  # if --data has no clients of its own
 
 
 SMOKE = {"seeds": 1, "minutes": (5.0, 20.0), "rounds": 3, "cohort": 3}
@@ -45,9 +46,14 @@ SMOKE = {"seeds": 1, "minutes": (5.0, 20.0), "rounds": 3, "cohort": 3}
 
 def main(config: Config) -> None:
     """Buys labels in each way with each budget and trains on them, then shows accuracy and labels by budget."""
-    train, test, population = data.mnist_by_writer(embedded=config.smoke, download=config.download)
+    dataset = config.given_dataset()
+    if dataset is None:
+        train, test, writers = data.mnist_by_writer(embedded=config.smoke, download=config.download)
+        dataset = experiment.Dataset("MNIST", train, test, num_classes=10, clients=writers)
+    train, test = dataset.train, dataset.test
+    population = config.population(dataset, num_clients=config.num_clients, partition="iid")
     sizes = np.asarray(population.size)
-    model = models.two_nn()
+    model = dataset.model(config.model)
     loss, metrics = models.cross_entropy(model), models.metrics(model)
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
     client_map, place = experiment.over_devices(experiment.client_map())
@@ -57,7 +63,7 @@ def main(config: Config) -> None:
 
     def first_model(key: jax.Array) -> Any:
         keys = jax.random.split(key, 3)
-        known = data.few_of_each(keys[0], train, each=config.labels // 10)
+        known = data.few_of_each(keys[0], train, each=config.labels // dataset.num_classes)
         alone = algorithms.centralised(work, client_map=clients.lanes(1))
         rows = data.population(known, [len(known["y"])])
         start = alone.init(model.init(keys[1]))

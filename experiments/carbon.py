@@ -2,7 +2,7 @@
 
 Claim: for ten thousand small images, federated learning takes 800 to 10,000 times the energy of central training, most
 of it for sending models. Few phones in a round and many local epochs take the least. It takes less than central
-training once the data are large, here from 39 GB on, since they would have to be uploaded.
+training once the data are large, here from 37 GB on, since they would have to be uploaded.
 
 Source: the comparison is that of Qiu et al. 2023 (arXiv:2102.07627), who find up to 100 times the carbon of central
 training, or about as much. The phones are those of `systems.phones`, and central training runs on a V100 of
@@ -23,11 +23,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import algorithms, clients, core, data, experiment, models, plot, report, systems, tree
+from jfed import algorithms, clients, core, data, experiment, plot, report, systems, tree
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -42,6 +42,7 @@ class Config(experiment.Options):
     central_rate: float = 0.03  # learning rate of central training, as in the quickstart
     phones_in: str = "world"  # whose electricity the phones use
     server_in: str = "world"
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"seeds": 1, "num_clients": 50, "phones": (10,), "epochs": (1,), "rounds": 4, "target": 0.3}
@@ -52,8 +53,9 @@ def main(config: Config) -> None:
     """Trains in each way up to the target, then shows joules by cause, and from which size of the data on it pays."""
     for country in (config.phones_in, config.server_in):
         systems.carbon(0.0, country)  # an unknown one is refused before anything trains
-    train, test = data.fashion_small()
-    images, model = len(train["y"]), models.two_nn()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
+    images, model = len(train["y"]), dataset.model(config.model)
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=0.3)
     # The network that trains here is smaller, so each of its bytes counts as several.
     larger = config.model_bytes / tree.nbytes(jax.eval_shape(model.init, jax.random.key(0)))
@@ -81,7 +83,7 @@ def main(config: Config) -> None:
         config,
         {"central": {"method": central} | pooled} | ways,
         model,
-        data.by_owner(train, owner, num_classes=10),
+        data.by_owner(train, owner, num_classes=dataset.num_classes),
         test,
         stop=True,
         **config.named("rounds", "target", "batch_size", "learning_rate"),

@@ -237,4 +237,4 @@ def of_learning(config: Config, result: report.Comparison) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="peers")

@@ -28,32 +28,35 @@ from jfed import algorithms, core, data, experiment, local, models, plot, report
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
     clients: int = 100
-    flipped: int = 20  # clients whose label y becomes 9 - y
+    flipped: int = 20  # clients whose label y becomes 9 - y, if there are ten classes
     rounds: int = 20
     batch_size: int = 20
     learning_rate: float = 0.05
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"seeds": 1, "clients": 10, "flipped": 2, "rounds": 2}
-MODEL = models.logistic_regression(784, 10)
 GRADIENT, LEFT_OUT = "one gradient", "leave one out"
 
 
-def population_of(config: Config, train: dict, key: jax.Array) -> core.Population:
+def population_of(config: Config, dataset: experiment.Dataset, key: jax.Array) -> core.Population:
     """Clients with label skew, the first of which have wrong labels."""
+    train = dataset.train
     owner = data.partition.dirichlet(key, train["y"], num_clients=config.clients, alpha=1.0)
-    labels = np.where(np.asarray(owner) < config.flipped, 9 - train["y"], train["y"])
-    return data.by_owner(train | {"y": labels}, owner, num_classes=10)
+    labels = np.where(np.asarray(owner) < config.flipped, dataset.num_classes - 1 - train["y"], train["y"])
+    return data.by_owner(train | {"y": labels}, owner, num_classes=dataset.num_classes)
 
 
-def trained(config: Config, population: core.Population, key: jax.Array, factors: jax.Array) -> core.Tree:
+def trained(
+    config: Config, model: models.Model, population: core.Population, key: jax.Array, factors: jax.Array
+) -> core.Tree:
     """The model of FedAvg if the weight of each client is multiplied by its factor."""
-    work = local.sgd(models.cross_entropy(MODEL), optax.sgd(config.learning_rate), batch_size=config.batch_size)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(config.learning_rate), batch_size=config.batch_size)
     fedavg, everyone = algorithms.fedavg(work), sampling.full(steps=work.steps)
 
     def sampler(population: core.Population, key: jax.Array, t: jax.Array) -> core.Cohort:
@@ -61,7 +64,7 @@ def trained(config: Config, population: core.Population, key: jax.Array, factors
         return cohort._replace(weight=cohort.weight * factors[cohort.ids])
 
     first_key, run_key = jax.random.split(key)
-    first = fedavg.init(MODEL.init(first_key))
+    first = fedavg.init(model.init(first_key))
     state, _ = run.scan_rounds(fedavg, sampler, population, first, run_key, rounds=config.rounds)
     return fedavg.params(state)
 
@@ -72,15 +75,14 @@ def timed(function: Callable[[], Any]) -> tuple[np.ndarray, float]:
     return np.asarray(function()), time.perf_counter() - began
 
 
-def of_seed(config: Config, seed: int) -> dict[str, Any]:
+def of_seed(config: Config, dataset: experiment.Dataset, model: models.Model, seed: int) -> dict[str, Any]:
     """Values the clients in both ways, and trains without the least valuable ones."""
-    train, test = data.fashion_small()
-    validation, test = ({name: x[half::2] for name, x in test.items()} for half in (0, 1))
+    validation, test = ({name: x[half::2] for name, x in dataset.test.items()} for half in (0, 1))
     partition_key, key = jax.random.split(jax.random.key(seed))
-    population, ones = population_of(config, train, partition_key), jnp.ones(config.clients)
+    population, ones = population_of(config, dataset, partition_key), jnp.ones(config.clients)
 
     def metrics(factors: jax.Array, population: core.Population, examples: dict) -> dict:
-        return run.evaluate(models.metrics(MODEL), trained(config, population, key, factors), examples)
+        return run.evaluate(models.metrics(model), trained(config, model, population, key, factors), examples)
 
     measured = jax.jit(metrics)
     slopes = jax.jit(jax.grad(lambda *given: metrics(*given)["loss"])).lower(ones, population, validation).compile()
@@ -104,7 +106,9 @@ def of_seed(config: Config, seed: int) -> dict[str, Any]:
 
 def main(config: Config) -> None:
     """Values the clients for each seed, then shows a table and a plot."""
-    cells = {f"seed {seed}": functools.partial(of_seed, config, seed) for seed in range(config.seeds)}
+    dataset = config.dataset("fashion_small")
+    model = dataset.model(config.model)
+    cells = {f"seed {seed}": functools.partial(of_seed, config, dataset, model, seed) for seed in range(config.seeds)}
     whole, results = experiment.over_cells("client_values", config, cells, deal=True)
     seeds = list(results.values())
     seconds = {name: sum(x[name]["seconds"] for x in seeds) for name in (GRADIENT, LEFT_OUT)}
@@ -131,4 +135,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="clients")

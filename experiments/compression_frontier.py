@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, compress, core, data, experiment, local, models, plot, report, tree
+from jfed import algorithms, compress, core, data, experiment, local, plot, report, tree
 from jfed.compress import lossless
 
 NEAREST = {"rounding": "nearest"}
@@ -85,7 +85,7 @@ PUBLISHED = {"none": 93.14, "qsgd_4_bits": 93.03} | dict(zip(DEEP, (89.96, 61.25
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     rounds: int = 200
@@ -99,7 +99,7 @@ class Config(experiment.Options):
     deep: tuple[int, ...] = (200, 200)  # units of the hidden layers of the deeper network
     cells: tuple[str, ...] = CELLS  # compressors to measure
     small: bool = False  # use the images that come with jfed instead of MNIST
-    download: bool = False  # fetch MNIST if it is not found
+    model: str | None = None  # in place of the network of `hidden` units: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"num_clients": 30, "cohort": 3, "rounds": 4, "every": 2, "cells": ("none", "ef_top_5_4_bits"), "small": True}
@@ -109,17 +109,20 @@ def main(config: Config) -> None:
     """Trains with every compressor, then shows a table and plots."""
     if odd := sorted(set(config.cells) - set(CELLS)):
         raise ValueError(f"compression_frontier(cells={odd}): choose from {', '.join(CELLS)}.")
-    train, test = data.fashion_small() if config.small else data.mnist(download=config.download)
+    config.refuse_beside("data", "small")
+    config.refuse_beside("model", "hidden")
+    dataset = config.dataset("fashion_small" if config.small else "mnist")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(
         jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha, min_size=10
     )
-    deep = {"model": models.mlp(784, *config.deep, 10)}
+    deep = {"model": dataset.model(f"mlp:{','.join(map(str, config.deep))}")}
     result = experiment.compare(
         "compression_frontier",
         config,
         {name: {"method": method, "name": name} | (deep if name in DEEP else {}) for name in config.cells},
-        models.mlp(784, config.hidden, 10),
-        data.by_owner(train, owner, num_classes=10),
+        dataset.model(config.model or f"mlp:{config.hidden}"),
+        data.by_owner(train, owner, num_classes=dataset.num_classes),
         test,
         work=lambda loss, learning_rate, epochs: local.full_batch(loss, optax.sgd(learning_rate), epochs=epochs),
         summarise=sizes,
@@ -150,7 +153,7 @@ def main(config: Config) -> None:
         points,
         xlabel="a client's message, kB",
         ylabel=f"test accuracy after {config.rounds} rounds, %",
-        title="Compressed updates, MNIST, Dirichlet(.5)",
+        title=f"Compressed updates, {config.data or 'MNIST'}, Dirichlet(.5)",
         log_x=True,
     )
     if of_models := [name for name in config.cells if "weights_top_" in name]:

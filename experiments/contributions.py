@@ -40,7 +40,7 @@ from jfed import (
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -48,32 +48,44 @@ class Config(experiment.Options):
     epochs: int = 2
     batch_size: int = 16
     learning_rate: float = 0.05
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
+    num_clients: int = 4  # if --data has no clients of its own
 
 
 SMOKE = {"seeds": 1, "rounds": 3}
 CASES = {
     "as they are": "every hospital sends what it learnt",
-    "flipped labels": "Hungary's labels are wrong",
-    "copied data": "Switzerland has Cleveland's patients instead of its own",
-    "free rider": "Switzerland sends the last change of the global model",
+    "flipped labels": "{1}'s labels are wrong",
+    "copied data": "{2} has {0}'s patients instead of its own",
+    "free rider": "{2} sends the last change of the global model",
 }
 
 
 def main(config: Config) -> None:
     """Trains all coalitions in each case, then shows each hospital's contribution by three measures."""
-    train, test, hospitals = data.heart()
-    model = models.logistic_regression(32, 2)
+    dataset = config.given_dataset()
+    if dataset is None:
+        train, test, names = data.heart()
+        dataset = experiment.Dataset("heart", train.examples, test.examples, 2, clients=train, client_names=names)
+    train = config.population(dataset, num_clients=config.num_clients, partition="dirichlet:1")
+    hospitals = list(dataset.client_names) or [f"client {i}" for i in range(len(train.size))]
+    if not 3 <= len(hospitals) <= 10:
+        raise ValueError(
+            f"contributions: there are {len(hospitals)} clients, and it trains every coalition of 3 to 10. Give data "
+            "with so many clients, or data without clients and --num-clients 4."
+        )
+    model = dataset.model(config.model)
     loss = models.cross_entropy(model)
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
     sampler = sampling.full(steps=work.steps)
 
     def value(params: core.Tree) -> jax.Array:
-        return -jnp.mean(loss(params, test.examples))
+        return -jnp.mean(loss(params, dataset.test))
 
     def case(name: str) -> dict[str, Any]:
         rows = [jax.tree.map(np.asarray, data.client(train, i)) for i in range(len(hospitals))]
         if name == "flipped labels":
-            rows[1] = rows[1] | {"y": 1 - rows[1]["y"]}
+            rows[1] = rows[1] | {"y": dataset.num_classes - 1 - rows[1]["y"]}
         if name == "copied data":
             rows[2] = rows[0]
         population, riding = data.from_clients(rows), lambda ids: (ids == 2) & (name == "free rider")
@@ -119,7 +131,7 @@ def main(config: Config) -> None:
             rows.append(
                 {"hospital": hospital} | row | {"suspected in rounds, %": f"{100 * of['suspected'].mean():.0f}"}
             )
-        print(report.table(f"{name}: {CASES[name]}", rows), "\n")
+        print(report.table(f"{name}: {CASES[name].format(*hospitals)}", rows), "\n")
     plot.plot_bars(
         whole.folder / "shapley.png",
         {

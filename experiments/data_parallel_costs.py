@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import collectives, compress, core, data, experiment, models, parallel, plot, report, run
+from jfed import collectives, compress, core, experiment, models, parallel, plot, report, run
 from jfed.analysis import count, network
 from jfed.collectives import compressed, cost
 
@@ -56,7 +56,7 @@ INSIDE, ACROSS = (2e-6, 1 / 300e9), (50e-6, 8 / 10e9)
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     workers: int = 8
@@ -64,6 +64,7 @@ class Config(experiment.Options):
     batch_size: int = 128
     learning_rate: float = 0.1
     ways: tuple[str, ...] = ("one_worker", *EXACT, *APART, *COMPRESSED)  # to average gradients
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"steps": 8, "batch_size": 32, "ways": ("ring", "four_servers_apart", "top_1_percent_feedback")}
@@ -78,7 +79,9 @@ def main(config: Config) -> None:
         raise ValueError("data_parallel_costs(ways=()): name one at least, such as ring.")
     if config.workers % 2:
         raise ValueError(f"data_parallel_costs(workers={config.workers}): two hosts share them; take an even number.")
-    cells = {way: functools.partial(found, config, way) for way in config.ways}
+    dataset = config.dataset("fashion_small")
+    model = dataset.model(config.model)
+    cells = {way: functools.partial(found, config, dataset, model, way) for way in config.ways}
     whole, results = experiment.over_cells("data_parallel_costs", config, cells, deal=True)
     k = results[config.ways[0]]["k"]
     rows = [
@@ -114,9 +117,8 @@ def main(config: Config) -> None:
     report.finish(whole, summary | {"k": k, "seeds": config.seeds})
 
 
-def found(config: Config, way: str) -> dict[str, Any]:
+def found(config: Config, dataset: experiment.Dataset, model: models.Model, way: str) -> dict[str, Any]:
     """Costs of one way to average gradients, in theory and in its program, and the accuracy of the model it trains."""
-    model = models.two_nn()
     gradient = jax.eval_shape(model.init, jax.random.key(0))
     k = sum(4 * x.size for x in jax.tree.leaves(gradient))
     result = {"k": k, "sent": 0, "total": 0, "rounds": 0, "theory": "", "on_a_switch": 0.0, "in_two_hosts": 0.0}
@@ -126,7 +128,7 @@ def found(config: Config, way: str) -> dict[str, Any]:
     if way not in APART:
         workers = 1 if way == "one_worker" else config.workers
         options = COMPRESSED.get(way) or {"all_reduce": EXACT.get(way)}
-        trained = accuracy(config, model, workers, options)
+        trained = accuracy(config, dataset, model, workers, options)
     return result | {"accuracy": trained}
 
 
@@ -165,9 +167,11 @@ def counted(config: Config, way: str, gradient: Any) -> dict[str, Any]:
     } | times
 
 
-def accuracy(config: Config, model: models.Model, workers: int, options: dict[str, Any]) -> float:
+def accuracy(
+    config: Config, dataset: experiment.Dataset, model: models.Model, workers: int, options: dict[str, Any]
+) -> float:
     """Test accuracy of the model that `workers` train together, mean over seeds."""
-    train, test = data.fashion_small()
+    train, test = dataset.train, dataset.test
     population = core.Population(train, jnp.array([0]), jnp.array([train["y"].shape[0]]))
     method = parallel.data_parallel(
         models.cross_entropy(model), optax.sgd(config.learning_rate), workers=workers, **options
@@ -198,4 +202,4 @@ def _milliseconds(seconds: float | None) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="workers")

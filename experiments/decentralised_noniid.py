@@ -358,4 +358,4 @@ def cropped(x: jax.Array, key: jax.Array, border: int = 4) -> jax.Array:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="peers")

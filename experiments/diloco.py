@@ -296,4 +296,4 @@ def started(config: Config, model: models.Model, population: core.Population, se
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="workers")

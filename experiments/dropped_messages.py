@@ -141,4 +141,4 @@ def rates_of(config: Config, method: Method, loss: float) -> list[float]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="peers")

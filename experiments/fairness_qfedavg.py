@@ -37,11 +37,11 @@ from jfed import algorithms, core, data, experiment, local, mesh, models, plot, 
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
-    num_clients: int = 100
+    num_clients: int = 100  # also, by Dirichlet(.5), for --data without clients
     alpha: float = 1.0  # of Synthetic(alpha, beta): spread of the clients' true models
     beta: float = 1.0  # spread of the clients' inputs
     cohort: int = 10  # clients a round
@@ -56,6 +56,7 @@ class Config(experiment.Options):
     mixture_rates: tuple[float, ...] = (0.0001, 0.001, 0.01, 0.1)  # of AFL's mixture; the best is chosen
     data_seed: int = 0  # seed of the data set, which every run splits anew
     lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -83,6 +84,8 @@ class Task(NamedTuple):
     qfedavg: Callable[..., core.Algorithm]  # (q, learning_rate)
     afl: Callable[..., core.Algorithm]  # (mixture_rate, learning_rate)
     samplers: dict[str, tuple[core.Sampler, int]]  # each with its number of rounds
+    rows: list[dict[str, np.ndarray]]  # the examples of each client
+    num_classes: int
 
 
 def main(config: Config) -> None:
@@ -95,7 +98,7 @@ def main(config: Config) -> None:
     cells = {f"seed_{seed}": functools.partial(trained, config, task, seed) for seed in range(config.seeds)}
     whole, results = experiment.over_cells("fairness_qfedavg", config, cells, deal=True)
     spreads = spreads_of(results)
-    show_spreads(spreads, results)
+    show_spreads(spreads, results, PUBLISHED if config.data is None else {})
     found, summary = changes(config, spreads)
     messages, nbytes = config.rounds * config.cohort, tree.nbytes(jax.eval_shape(task.model.init, jax.random.key(0)))
     summary |= {
@@ -109,8 +112,9 @@ def main(config: Config) -> None:
 
 
 def task_of(config: Config) -> Task:
-    """Logistic regression, q-FedAvg and AFL."""
-    model = models.logistic_regression(60, 10)
+    """The clients' examples, the model, q-FedAvg and AFL."""
+    dataset, rows = clients_of(config)
+    model = dataset.model(config.model)
     loss, client_map = models.cross_entropy(model), experiment.client_map(config.lanes)
 
     def work(learning_rate: float) -> core.ClientWork:
@@ -121,7 +125,7 @@ def task_of(config: Config) -> Task:
 
     def afl(mixture_rate: float, learning_rate: float) -> core.Algorithm:
         return algorithms.afl(
-            work(learning_rate), learning_rate=mixture_rate, num_clients=config.num_clients, client_map=client_map
+            work(learning_rate), learning_rate=mixture_rate, num_clients=len(rows), client_map=client_map
         )
 
     steps = work(0.1).steps
@@ -129,13 +133,13 @@ def task_of(config: Config) -> Task:
         BY_SIZE: (sampling.by_size(config.cohort, steps=steps), config.rounds),
         ALIKE: (sampling.equally_weighted(sampling.uniform(config.cohort, steps=steps)), config.alike_rounds),
     }
-    return Task(model, models.metrics(model), qfedavg, afl, samplers)
+    return Task(model, models.metrics(model), qfedavg, afl, samplers, rows, dataset.num_classes)
 
 
 def trained(config: Config, task: Task, seed: int) -> dict[str, Any]:
     """Trains by all methods on one split of the data; returns all clients' accuracies and the learning rates chosen."""
     began = time.monotonic()
-    train, validation, test = split(config, seed)
+    train, validation, test = split(task, seed)
 
     def best(values: Sequence[float], found: list[core.Tree], measure: str) -> tuple[float, core.Tree]:
         """The value whose model is best on the clients' validation data, and that model."""
@@ -202,12 +206,14 @@ def spreads_of(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, np.nda
     return spreads
 
 
-def show_spreads(spreads: dict[str, dict[str, np.ndarray]], results: dict[str, dict[str, Any]]) -> None:
+def show_spreads(
+    spreads: dict[str, dict[str, np.ndarray]], results: dict[str, dict[str, Any]], published: dict[str, str]
+) -> None:
     """Shows a table of accuracies over clients, and the learning rates chosen for each seed."""
     rows = [
         {"": titled(method)}
         | {title: report.mean_and_std(found[measure]) for measure, title in MEASURES.items()}
-        | {"paper, on its own draw of the data": PUBLISHED.get(method, "")}
+        | ({"paper, on its own draw of the data": published.get(method, "")} if published else {})
         for method, found in spreads.items()
     ]
     print(report.table("Clients' test accuracies in per cent, mean ± standard deviation over seeds", rows), "\n")
@@ -231,7 +237,7 @@ def changes(config: Config, spreads: dict[str, dict[str, np.ndarray]]) -> tuple[
         for measure, values in change.items():
             summary |= report.spread(f"change of {measure}, {way}", values)
             unit = "%" if measure == "variance" else "points"
-            paper = f"  (paper: {PAPER[measure]})" if config.fair == 1.0 else ""
+            paper = f"  (paper: {PAPER[measure]})" if config.fair == 1.0 and config.data is None else ""
             found[f"{MEASURES[measure]}, {TITLES[way]}"] = f"{report.mean_and_std(values)} {unit}{paper}"
         if way == BY_SIZE:
             summary |= report.spread("accuracy", fair["mean"] / 100)
@@ -245,11 +251,14 @@ def titled(method: str) -> str:
     return method
 
 
-def split(config: Config, seed: int) -> tuple[core.Population, core.Population, core.Population]:
-    """Splits Synthetic(alpha, beta) into `(train, validation, test)`, 80/10/10 of each client.
-
-    Each seed also reorders the clients, so that samplers draw different ones.
-    """
+def clients_of(config: Config) -> tuple[experiment.Dataset, list[dict[str, np.ndarray]]]:
+    """The data, by default Synthetic(alpha, beta), and the examples of each client."""
+    config.refuse_beside("data", "alpha", "beta", "size_sigma")
+    dataset = config.given_dataset()
+    if dataset is not None:
+        skewed = "dirichlet:alpha=0.5,min_size=10"
+        whole = config.population(dataset, num_clients=config.num_clients, partition=skewed, seed=config.data_seed)
+        return dataset, [data.client(whole, i) for i in range(len(whole.size))]
     parts = data.synthetic(
         jax.random.key(config.data_seed),
         config.alpha,
@@ -259,8 +268,17 @@ def split(config: Config, seed: int) -> tuple[core.Population, core.Population, 
     )
     own = [[data.client(part, i) for part in parts] for i in range(config.num_clients)]
     rows = [{name: np.concatenate([part[name] for part in both]) for name in ("x", "y")} for both in own]
+    return experiment.Dataset("Synthetic", parts[0].examples, parts[1].examples, num_classes=10), rows
+
+
+def split(task: Task, seed: int) -> tuple[core.Population, core.Population, core.Population]:
+    """Splits the examples into `(train, validation, test)`, 80/10/10 of each client.
+
+    Each seed also reorders the clients, so that samplers draw different ones.
+    """
     order_key, test_key, validation_key = jax.random.split(jax.random.key(seed), 3)
-    whole = data.from_clients([rows[i] for i in jax.random.permutation(order_key, config.num_clients)], num_classes=10)
+    order = jax.random.permutation(order_key, len(task.rows))
+    whole = data.from_clients([task.rows[i] for i in order], num_classes=task.num_classes)
     rest, test = data.split(whole, 0.9, key=test_key)
     train, validation = data.split(rest, 8 / 9, key=validation_key)
     return train, validation, test

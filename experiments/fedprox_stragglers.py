@@ -36,14 +36,14 @@ SETTINGS = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
     settings: tuple[Literal["iid", "0_0", "0.5_0.5", "1_1", "mnist"], ...] = tuple(SETTINGS)
     stragglers: tuple[float, ...] = (0.0, 0.5, 0.9)  # shares of the clients of a round
     mus: tuple[float, ...] = (0.0, 0.001, 0.01, 0.1, 1.0)  # factors of the proximal term; 0 only averages partial work
-    num_clients: int = 30  # in the Synthetic sets
+    num_clients: int = 30  # in the Synthetic sets; also, with two classes each, for --data without clients
     mnist_clients: int = 1000
     cohort: int = 10  # clients a round
     epochs: int = 20  # over a client's data, a round
@@ -55,7 +55,7 @@ class Config(experiment.Options):
     judged: int = 10_000  # randomly chosen training examples for the training loss; fewer if there are fewer
     data_seed: int = 0  # seed of the data sets, which are the same in every run
     lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -82,10 +82,11 @@ def main(config: Config) -> None:
         raise ValueError(f"fedprox_stragglers(mus={config.mus}): 0 and a number above 0 are compared; name both.")
     if not config.settings or not config.stragglers:
         raise ValueError("fedprox_stragglers: there is nothing to compare; name a setting and a share of stragglers.")
-    tasks = {name: task_of(config, name) for name in config.settings}
-    titles = {
-        (name, share): f"{SETTINGS[name]}, {share:.0%} stragglers" for name in tasks for share in config.stragglers
-    }
+    config.refuse_beside("data", "settings", "mnist_clients", "mnist_learning_rate", "mnist_rounds")
+    dataset = config.given_dataset()
+    names = {name: SETTINGS[name] for name in config.settings} if dataset is None else {"data": dataset.name}
+    tasks = {name: task_of(config, name, dataset) for name in names}
+    titles = {(name, share): f"{names[name]}, {share:.0%} stragglers" for name in tasks for share in config.stragglers}
 
     def dropped(work, cohort, stragglers):
         return availability.drop(sampling.uniform(cohort, steps=work.steps), stragglers)
@@ -105,13 +106,13 @@ def main(config: Config) -> None:
         "fedprox_stragglers",
         config,
         methods,
-        "logistic_regression",
+        config.model,
         settings={title: tasks[name] | {"stragglers": share} for (name, share), title in titles.items()},
         sampler=partial,
         every=1,
         last=LAST,
         client_map=experiment.client_map(config.lanes),
-        **config.named("cohort", "epochs", "batch_size") | tasks[config.settings[0]],
+        **config.named("cohort", "epochs", "batch_size") | next(iter(tasks.values())),
     )
     gains = {title: gains_of(result, title) for title in titles.values()}
     for (name, share), title in titles.items():
@@ -125,7 +126,7 @@ def main(config: Config) -> None:
     print(result.table(columns=["accuracy", "tuned"], beside=beside), "\n")
     most = {name: gains[titles[name, max(config.stragglers)]] for name in tasks}
     summary = {"seeds": config.seeds, "stragglers": max(config.stragglers), "seconds": result.seconds}
-    for name in most[config.settings[0]]:
+    for name in next(iter(most.values())):
         summary |= report.spread(name, np.mean([found[name] for found in most.values()], 0))
     for name, found in most.items():
         summary |= report.spread(f"gain_{name}", found["gain"])
@@ -135,9 +136,14 @@ def main(config: Config) -> None:
     experiment.conclude(result.run, f"Mean of {len(tasks)} data sets", shown, summary)
 
 
-def task_of(config: Config, name: str) -> dict[str, Any]:
+def task_of(config: Config, name: str, dataset: experiment.Dataset | None) -> dict[str, Any]:
     """The values of a data set."""
-    train, test = mnist(config) if name == "mnist" else synthetic(config, name)
+    if dataset is None:
+        train, held_out = mnist(config) if name == "mnist" else synthetic(config, name)
+        test = held_out.examples
+    else:
+        train = config.population(dataset, num_clients=config.num_clients, partition="classes:2", seed=config.data_seed)
+        test = dataset.test
     seen = tree.take(train.examples, np.random.default_rng(0).permutation(len(train.examples["y"]))[: config.judged])
 
     def evaluate(algorithm, state, examples, metrics):
@@ -147,7 +153,7 @@ def task_of(config: Config, name: str) -> dict[str, Any]:
         return {"train_loss": value.sum() / count.sum(), "accuracy": hits.sum() / of.sum()}
 
     own = {"rounds": config.mnist_rounds, "learning_rate": config.mnist_learning_rate} if name == "mnist" else {}
-    return {"train": train, "test": test.examples, "evaluate": evaluate} | config.named("rounds", "learning_rate") | own
+    return {"train": train, "test": test, "evaluate": evaluate} | config.named("rounds", "learning_rate") | own
 
 
 def gains_of(result: report.Comparison, setting: str) -> dict[str, np.ndarray]:

@@ -80,7 +80,7 @@ SEEN = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -102,7 +102,7 @@ class Config(experiment.Options):
     rounds: int = 100  # of collaborative learning, at most
     every: int = 5  # federated or collaborative rounds between evaluations
     ways: tuple[str, ...] = WAYS
-    download: bool = False  # fetch MNIST if it is not found
+    model: str | None = None  # in place of the network of `hidden` units: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -149,6 +149,7 @@ class Task(NamedTuple):
     nbytes: int  # of the model
     flops: float  # for the gradient of an example, counted by XLA in the compiled program
     fleets: dict[str, systems.Fleet]  # in each setting the devices and, last, the server
+    has_images: bool
 
 
 def main(config: Config) -> None:
@@ -251,24 +252,26 @@ def short(name: str, one: dict[str, Any] | None = None) -> str:
 
 
 def the_task(config: Config) -> Task:
-    """MNIST split unevenly over devices, and a network with one hidden layer."""
-    train, test = data.fashion_small() if config.smoke else data.mnist(download=config.download)
-    if config.smoke:
+    """The data split unevenly over devices, and the model; by default MNIST and a network with one hidden layer."""
+    config.refuse_beside("model", "hidden")
+    dataset = config.dataset("fashion_small" if config.smoke else "mnist")
+    train, test = dataset.train, dataset.test
+    if config.smoke and config.data is None:
         train, test = jax.tree.map(lambda x: x[:1000], (train, test))
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.devices, alpha=config.alpha)
-    model = models.mlp(784, config.hidden, 10)
+    model = dataset.model(config.model or f"mlp:{config.hidden}")
     loss, params = models.cross_entropy(model), jax.eval_shape(model.init, jax.random.key(0))
     batch = {name: leaf[: config.batch_size] for name, leaf in train.items()}
     gradient = jax.jit(jax.grad(lambda params, batch: jnp.mean(loss(params, batch))))
     flops = gradient.lower(params, batch).cost_analysis()["flops"] / config.batch_size
-    population = data.by_owner(train, owner, num_classes=10)
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
     nbytes = sum(4 * x.size for x in jax.tree.leaves(params))
     work = flops / MEASURED
     fleets = {
         name: systems.join_fleets(setting.devices(config.devices, work), systems.servers(1, work=work))
         for name, setting in SETTINGS.items()
     }
-    return Task(population, test, model, loss, models.metrics(model), nbytes, flops, fleets)
+    return Task(population, test, model, loss, models.metrics(model), nbytes, flops, fleets, dataset.has_images)
 
 
 def each_seed(config: Config, task: Task, way: Callable) -> dict[str, list[dict[str, Any]]]:
@@ -281,9 +284,12 @@ def each_seed(config: Config, task: Task, way: Callable) -> dict[str, list[dict[
 
 
 def offloading(config: Config, task: Task, key: jax.Array) -> dict[str, tuple]:
-    """All devices send their data, coded as PNG, to the server, which trains and sends the model to all."""
+    """All devices send their data, images coded as PNG, to the server, which trains and sends the model to all."""
     n = config.devices
-    sizes = data.upload_bytes(data.image_codec("png"), task.population)
+    if task.has_images:
+        sizes = data.upload_bytes(data.image_codec("png"), task.population)
+    else:
+        sizes = np.asarray(task.population.size) * sum(x[0].nbytes for x in task.population.examples.values())
     upload = Round(messages(n + 1, (np.arange(n), n, sizes)), np.zeros(n + 1))
     work = local.sgd(task.loss, optax.sgd(config.central_rate), batch_size=config.batch_size)
     method = algorithms.centralised(work, client_map=clients.lanes(1))
@@ -501,4 +507,4 @@ def at(seeds: list[dict[str, Any]], target: float) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="devices")

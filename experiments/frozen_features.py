@@ -16,11 +16,11 @@ import dataclasses
 import jax
 import numpy as np
 
-from jfed import core, data, experiment, models, report
+from jfed import core, experiment, models, report, tree
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -39,6 +39,8 @@ AT_ONCE = 50  # images
 
 def main(config: Config) -> None:
     """Computes the features, trains on them and on pixels, then shows a table and writes a plot."""
+    dataset = config.dataset("fashion_small")
+    dataset.require_images()
     model, params = models.pretrained(config.model, side=config.side)
     features = jax.jit(model.features)
 
@@ -50,7 +52,9 @@ def main(config: Config) -> None:
                 advance(len(found[-1]))
         return examples | {"x": np.concatenate(found)}
 
-    train, test = data.fashion_small()
+    train, test = dataset.train, dataset.test
+    if config.data is not None:  # a folder is sorted by class, so its first images would lack some
+        train, test = (tree.take(x, np.random.default_rng(0).permutation(len(x["y"]))) for x in (train, test))
     train, test = (
         {name: x[:n] for name, x in part.items()}
         for part, n in ((train, config.examples), (test, config.examples // 2))

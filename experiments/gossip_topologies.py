@@ -357,4 +357,4 @@ def places(name: str, n: int) -> np.ndarray:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="peers")

@@ -17,6 +17,7 @@ Expected: above 60 dB from a plain gradient.
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -65,7 +66,7 @@ DEFENCES = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     defences: tuple[str, ...] = tuple(DEFENCES)
@@ -73,14 +74,19 @@ class Config(experiment.Options):
     steps: int = 1000  # of each search
     rounds: int = 40  # of FedAvg, for the accuracy under each defence
     learning_rate: float = 0.1
+    model: str | None = None  # in place of the smooth CNN: a name as in `jfed compare`, or net.py:Net
+    num_clients: int = 100  # of FedAvg, of which a fifth train in a round
 
 
 SMOKE = {"defences": ("noise .01",), "victims": 2, "steps": 20, "rounds": 2}
 
 
-def smooth_cnn() -> models.Model:
-    """Two convolutions with tanh, and a linear layer: 9,814 parameters."""
-    shapes = {"c1": (5, 5, 1, 12), "b1": (12,), "c2": (5, 5, 12, 12), "b2": (12,), "w": (588, 10), "b": (10,)}
+def smooth_cnn(image_shape: tuple[int, ...], num_classes: int) -> models.Model:
+    """Two convolutions with tanh, and a linear layer: 9,814 parameters for Fashion-MNIST."""
+    height, width, channels = image_shape
+    features = math.ceil(height / 4) * math.ceil(width / 4) * 12
+    shapes: dict[str, tuple[int, ...]] = {"c1": (5, 5, channels, 12), "b1": (12,), "c2": (5, 5, 12, 12), "b2": (12,)}
+    shapes |= {"w": (features, num_classes), "b": (num_classes,)}
 
     def init(key: jax.Array) -> core.Tree:
         keys = dict(zip(shapes, jax.random.split(key, len(shapes)), strict=True))
@@ -88,7 +94,7 @@ def smooth_cnn() -> models.Model:
         return {name: glorot(keys[name], s) if len(s) > 1 else jnp.zeros(s) for name, s in shapes.items()}
 
     def apply(params: core.Tree, x: jax.Array) -> jax.Array:
-        x = x.reshape(-1, 28, 28, 1)
+        x = x.reshape(-1, *image_shape)
         for layer in "12":
             x = lax.conv_general_dilated(
                 x, params[f"c{layer}"], (2, 2), "SAME", dimension_numbers=("NHWC", "HWIO", "NHWC")
@@ -102,7 +108,7 @@ def smooth_cnn() -> models.Model:
 def recovered(defence: Defence, config: Config, model: models.Model, train: dict) -> tuple[jax.Array, jax.Array]:
     """The victims' images as the attacker finds them, and their quality in dB."""
     count, size = config.victims, defence.together
-    images = jnp.asarray(train["x"][: count * size]).reshape(count, size, 28, 28, 1)
+    images = jnp.asarray(train["x"][: count * size]).reshape(count, size, *train["x"].shape[1:])
     labels = jnp.asarray(train["y"][: count * size]).reshape(count, size)
     params, optimizer = model.init(jax.random.key(0)), optax.sgd(config.learning_rate)
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=size, epochs=defence.local_steps)
@@ -131,13 +137,13 @@ def recovered(defence: Defence, config: Config, model: models.Model, train: dict
 
 def accuracy(defence: Defence, config: Config, model: models.Model, train: dict, test: dict) -> float:
     """The test accuracy of FedAvg under the defence."""
-    owner = data.partition.iid(jax.random.key(0), len(train["y"]), num_clients=100)
-    population = data.by_owner(train, owner, num_classes=10)
+    owner = data.partition.iid(jax.random.key(0), len(train["y"]), num_clients=config.num_clients)
+    population = data.by_owner(train, owner)
     work = local.sgd(models.cross_entropy(model), optax.sgd(config.learning_rate), batch_size=10)
     client_map, place = experiment.over_devices(experiment.client_map())
-    fedavg = algorithms.fedavg(work, uplink=defence.uplink, num_clients=100, client_map=client_map)
+    fedavg = algorithms.fedavg(work, uplink=defence.uplink, num_clients=config.num_clients, client_map=client_map)
     state, population, key = place((fedavg.init(model.init(jax.random.key(0))), population, jax.random.key(2)))
-    sampler = sampling.uniform(20, steps=work.steps)
+    sampler = sampling.uniform(max(config.num_clients // 5, 1), steps=work.steps)
     state, _ = run.scan_rounds(fedavg, sampler, population, state, key, rounds=config.rounds)
     return float(run.evaluate(models.metrics(model), fedavg.params(state), test)["accuracy"])
 
@@ -146,12 +152,18 @@ def main(config: Config) -> None:
     """Attacks and trains under each defence, then shows a table and the images."""
     if odd := set(config.defences) - set(DEFENCES):
         raise ValueError(f"gradient_inversion(defences={sorted(odd)}): choose among {', '.join(DEFENCES)}.")
-    train, test = data.fashion_small()
-    model = smooth_cnn()
+    dataset = config.dataset("fashion_small")
+    dataset.require_images()
+    train, test, shape = dataset.train, dataset.test, dataset.train["x"].shape[1:]
+    most = len(train["y"]) // max(DEFENCES[name].together for name in config.defences)
+    if config.victims > most:
+        raise ValueError(f"gradient_inversion(victims={config.victims}): the images suffice for {most}; give fewer.")
+    model = dataset.model(config.model) if config.model else smooth_cnn(shape, dataset.num_classes)
+    shown = shape[:2] if shape[2] == 1 else shape
 
     def cell(name: str) -> dict[str, Any]:
         images, quality = recovered(DEFENCES[name], config, model, train)
-        pixels = np.round(255 * np.asarray(images)).astype(int).reshape(config.victims, 28, 28)
+        pixels = np.round(255 * np.asarray(images)).astype(int).reshape(config.victims, *shown)
         return {
             "images": pixels.tolist(),
             "psnr": np.asarray(quality, float).tolist(),
@@ -170,7 +182,7 @@ def main(config: Config) -> None:
         for name, found in results.items()
     ]
     print(report.table(f"Images recovered from {config.victims} clients", rows), "\n")
-    images = {"images": np.reshape(train["x"][: config.victims], (-1, 28, 28))}
+    images = {"images": np.reshape(train["x"][: config.victims], (-1, *shown))}
     plot.plot_images(
         whole.folder / "images.png",
         images | {name: np.array(found["images"]) / 255 for name, found in results.items()},

@@ -275,4 +275,4 @@ def _number(value: float | None, form: str) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="workers")

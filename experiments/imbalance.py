@@ -30,7 +30,7 @@ from jfed import algorithms, clients, core, data, experiment, local, models, plo
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     large: int = 10_000  # examples of the one large client
@@ -44,7 +44,7 @@ class Config(experiment.Options):
     centralised_learning_rate: float = 0.03  # without a federation; with 0.1 the end of training is noisy
     lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     repeats: int = 5  # of each timed round; the fastest counts
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"large": 300, "small": 300, "cohort": 20, "rounds": 20, "passes": 2, "repeats": 1}
@@ -114,7 +114,8 @@ def task_of(config: Config, place: Callable[[core.Tree], core.Tree]) -> Task:
     Raises:
       ValueError: if there are fewer examples than the clients need.
     """
-    train, test = data.fashion_small() if config.smoke else data.mnist(download=config.download)
+    dataset = config.dataset("fashion_small" if config.smoke else "mnist")
+    train, test = dataset.train, dataset.test
     used = config.large + config.small
     if used > len(train["y"]):
         raise ValueError(
@@ -122,9 +123,9 @@ def task_of(config: Config, place: Callable[[core.Tree], core.Tree]) -> Task:
         )
     drawn = np.asarray(jax.random.permutation(jax.random.key(0), len(train["y"])))[:used]
     rows = {name: leaf[drawn] for name, leaf in train.items()}
-    population = data.population(rows, [config.large] + [1] * config.small, num_classes=10)
+    population = data.population(rows, [config.large] + [1] * config.small, num_classes=dataset.num_classes)
     pooled = data.population(rows, [used] + [0] * config.small, allow_empty=True)
-    return Task(*place((population, pooled, test)), models.two_nn())
+    return Task(*place((population, pooled, test)), dataset.model(config.model))
 
 
 def ways_of(

@@ -557,4 +557,4 @@ def _milliseconds(seconds: float) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="devices")

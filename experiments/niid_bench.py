@@ -25,6 +25,7 @@ import jax
 from jfed import core, data, experiment, report
 
 METHODS = ("FedAvg", "FedProx", "SCAFFOLD", "FedNova")
+MODELS = {"mlp": "mlp:32", "2nn": "two_nn", "cnn": "fedavg_cnn"}
 SPLITS = {
     "iid": "IID",
     "dirichlet": "Dirichlet(.5)",
@@ -35,7 +36,7 @@ SPLITS = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -49,10 +50,9 @@ class Config(experiment.Options):
     methods: tuple[Literal["FedAvg", "FedProx", "SCAFFOLD", "FedNova"], ...] = METHODS
     learning_rates: tuple[float, ...] = (0.003, 0.01)  # to try for each method and split
     mus: tuple[float, ...] = (0.001, 0.01, 0.1, 1.0)  # to try for FedProx
-    model: Literal["mlp", "2nn", "cnn"] = "mlp"
-    side: int = 14  # pixels a side to which images are averaged, for the mlp; 28 keeps them
+    model: str = "mlp"  # or 2nn, cnn, a name as in `jfed compare`, or net.py:Net
+    side: int = 14  # pixels a side to which images are averaged, for the mlp and without --data; 28 keeps them
     full: bool = False  # train on all of Fashion-MNIST
-    download: bool = False  # fetch Fashion-MNIST if it is not found
 
 
 SMOKE = {
@@ -67,17 +67,24 @@ SMOKE = {
 
 def main(config: Config) -> None:
     """Trains every method on every split, then shows a table, and a plot for each split."""
-    train, test = data.fashion_mnist(download=config.download) if config.full else data.fashion_small()
-    if config.model == "mlp":
+    config.refuse_beside("data", "full", "side")
+    if config.model not in MODELS:
+        config.refuse_beside("model", "side")
+    dataset = config.dataset("fashion_mnist" if config.full else "fashion_small")
+    train, test = dataset.train, dataset.test
+    if config.model == "mlp" and config.data is None:
         train, test = ({"x": data.downscale(part["x"], config.side), "y": part["y"]} for part in (train, test))
     result = experiment.compare(
         "niid_bench",
         config,
         {name: name.lower() for name in config.methods},
-        {"mlp": "mlp:32", "2nn": "two_nn", "cnn": "fedavg_cnn"}[config.model],
+        MODELS.get(config.model, config.model),
         train,
         test,
-        settings={SPLITS[split]: {"train": population_of(config, split, train)} for split in config.splits},
+        settings={
+            SPLITS[split]: {"train": population_of(config, split, train, dataset.num_classes)}
+            for split in config.splits
+        },
         grid={"learning_rate": config.learning_rates} | ({"mu": config.mus} if "FedProx" in config.methods else {}),
         client_map=experiment.client_map(),
         cohort=None,
@@ -92,7 +99,7 @@ def main(config: Config) -> None:
     report.finish(result.run, summary)
 
 
-def population_of(config: Config, split: str, train: dict) -> core.Population:
+def population_of(config: Config, split: str, train: dict, num_classes: int) -> core.Population:
     """The examples, assigned to clients by one of the five splits."""
     key, n = jax.random.key(0), config.num_clients
     if split == "iid":
@@ -102,7 +109,7 @@ def population_of(config: Config, split: str, train: dict) -> core.Population:
     else:
         classes = {"three": 3, "two": 2, "one": 1}[split]
         owner = data.partition.classes(key, train["y"], num_clients=n, classes_per_client=classes)
-    return data.by_owner(train, owner, num_classes=10)
+    return data.by_owner(train, owner, num_classes=num_classes)
 
 
 if __name__ == "__main__":

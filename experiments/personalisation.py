@@ -30,13 +30,13 @@ from jfed import data, experiment, local, report, run, sampling
 
 METHODS = ("alone", "FedAvg", "Per-FedAvg", "pFedMe", "Ditto", "APFL")
 TITLES = {"mnist": "MNIST, two digits a client", "synthetic": "Synthetic(.5, .5)"}
-STRENGTHS = {"mnist": 15.0, "synthetic": 20.0}  # pFedMe's lambda
+STRENGTHS = {"mnist": 15.0, "synthetic": 20.0, "data": 15.0}  # pFedMe's lambda
 KINDS = ("global", "adapted")  # the global model, and that after a local step
 DECIDES = {"FedAvg": "global", "Per-FedAvg": "adapted"}  # the model whose accuracy counts; for others their own
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -52,7 +52,7 @@ class Config(experiment.Options):
     strengths: tuple[float, ...] = (0.1, 1.0)  # to try for Ditto (lambda)
     alphas: tuple[float, ...] = (0.5, 0.75)  # to try for APFL: the share of a client's own model
     adapting: float = 0.03  # learning rate of the local step before evaluation, and Per-FedAvg's alpha
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -75,6 +75,13 @@ def mnist(config: Config) -> dict[str, Any]:
     return {"train": kept, "test": held, "cohort": 5}
 
 
+def given(config: Config, dataset: experiment.Dataset) -> dict[str, Any]:
+    """The clients of `--data`, or else twenty of two classes each; they are split and drawn as MNIST's are."""
+    population = config.population(dataset, num_clients=20, partition="classes:2")
+    kept, held = data.split(population, 0.75, key=jax.random.key(1))
+    return {"train": kept, "test": held, "cohort": min(5, len(population.size))}
+
+
 def synthetic(config: Config) -> dict[str, Any]:
     """A hundred clients whose true models and inputs differ."""
     num_clients, factor = (20, 1) if config.smoke else (100, 5)
@@ -84,9 +91,14 @@ def synthetic(config: Config) -> dict[str, Any]:
 
 def main(config: Config) -> None:
     """Trains every method on both data sets, then shows accuracies of global and personal models."""
-    tasks = {name: {"mnist": mnist, "synthetic": synthetic}[name](config) for name in config.sets}
+    config.refuse_beside("data", "sets")
+    dataset = config.given_dataset()
+    if dataset is None:
+        titles, tasks = TITLES, {name: {"mnist": mnist, "synthetic": synthetic}[name](config) for name in config.sets}
+    else:
+        titles, tasks = {"data": dataset.name}, {"data": given(config, dataset)}
     pfedme = {"learning_rate": config.pfedme_rates, "personal_learning_rate": config.personal_rates}
-    strengths = {TITLES[name]: {"strength": STRENGTHS[name]} for name in tasks}
+    strengths = {titles[name]: {"strength": STRENGTHS[name]} for name in tasks}
     methods = {
         "alone": {"method": "local_only"},
         "FedAvg": {"method": "fedavg"},
@@ -113,19 +125,19 @@ def main(config: Config) -> None:
         "personalisation",
         config,
         {name: methods[name] | {"decides": DECIDES.get(name, "own")} for name in config.methods},
-        "logistic_regression",
-        settings={TITLES[name]: task for name, task in tasks.items()},
+        config.model,
+        settings={titles[name]: task for name, task in tasks.items()},
         grid={"learning_rate": config.learning_rates},
         sampler=lambda cohort: sampling.uniform(cohort, steps=lambda size: jnp.full(size.shape, config.steps)),
         evaluate=evaluate,
         client_map=experiment.client_map(),
-        **config.named("rounds", "every", "batch_size") | tasks[config.sets[0]],
+        **config.named("rounds", "every", "batch_size") | next(iter(tasks.values())),
     )
     summary: dict[str, Any] = {"seeds": config.seeds}
     for where in tasks:
-        result.figure(result.folder / f"{where}.png", settings=[TITLES[where]])
+        result.figure(result.folder / f"{where}.png", settings=[titles[where]])
         for name in config.methods:
-            summary |= report.spread(f"{where}_{name}", result.final(name, TITLES[where]))
+            summary |= report.spread(f"{where}_{name}", result.final(name, titles[where]))
     print("Test accuracy is that of own models; for FedAvg of the global one, for Per-FedAvg after a step.")
     print(result.table(columns=["accuracy", *(f"{kind}_accuracy" for kind in KINDS), "tuned"]), "\n")
     report.finish(result.run, summary)

@@ -23,7 +23,7 @@ from jfed.compress import lossless
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -38,6 +38,7 @@ class Config(experiment.Options):
     learning_rate: float = 0.1
     alpha: float = 0.5  # Dirichlet concentration over labels
     sparsities: tuple[float, ...] = (0.0, 0.5, 0.8, 0.9, 0.95, 0.98)  # final shares of zeros
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -59,13 +60,15 @@ def main(config: Config) -> None:
             f"pruning(begin={config.begin}, end={config.end}, every={config.every}, rounds={config.rounds}): begin "
             f"must be below end, and rounds a multiple of every and more than {switch(config)}; choose others."
         )
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(
         jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha, min_size=10
     )
-    population = data.by_owner(train, owner, num_classes=10)
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
+    model = dataset.model(config.model)
     cells = {
-        f"sparsity_{sparsity}": lambda s=sparsity: trained(config, population, test, s)
+        f"sparsity_{sparsity}": lambda s=sparsity: trained(config, model, population, test, s)
         for sparsity in config.sparsities
     }
     whole, results = experiment.over_cells("pruning", config, cells, deal=True)
@@ -97,9 +100,10 @@ def main(config: Config) -> None:
     report.finish(whole, summary)
 
 
-def trained(config: Config, population: core.Population, test: dict, sparsity: float) -> dict[str, Any]:
+def trained(
+    config: Config, model: models.Model, population: core.Population, test: dict, sparsity: float
+) -> dict[str, Any]:
     """Curves of every seed, and the bytes of a message before and after the mask is fixed."""
-    model = models.two_nn()
     optimizer = optax.chain(compress.frozen_zeros(), optax.sgd(config.learning_rate))
     work = local.sgd(models.cross_entropy(model), optimizer, batch_size=config.batch_size, epochs=config.epochs)
     schedule = compress.cubic(sparsity, begin=config.begin, end=config.end)

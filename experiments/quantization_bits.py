@@ -25,7 +25,7 @@ KINDS = ("stochastic", "nearest", "error_feedback")
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -38,6 +38,7 @@ class Config(experiment.Options):
     learning_rate: float = 0.1
     alpha: float = 0.5  # Dirichlet concentration over labels
     bits: tuple[int, ...] = BITS  # of a number; one bit to the nearest has the levels 0 and one other
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"num_clients": 50, "cohort": 5, "rounds": 4, "every": 2, "epochs": 1, "bits": (1, 32)}
@@ -49,7 +50,8 @@ def main(config: Config) -> None:
         raise ValueError(f"quantization_bits(bits={odd}): choose from {', '.join(map(str, BITS))}.")
     if len(set(config.bits)) < 2:
         raise ValueError(f"quantization_bits(bits={list(config.bits)}): a line needs two widths; add another.")
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(
         jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha, min_size=10
     )
@@ -59,8 +61,8 @@ def main(config: Config) -> None:
         "quantization_bits",
         config,
         {name: {"method": "fedavg", "uplink": uplink} for name, uplink in uplinks.items()},
-        "two_nn",
-        data.by_owner(train, owner, num_classes=10),
+        config.model,
+        data.by_owner(train, owner, num_classes=dataset.num_classes),
         test,
         rounds=config.rounds,
         every=config.every,

@@ -22,7 +22,7 @@ from jfed import algorithms, clients, core, data, experiment, local, models, plo
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     num_clients: int = 1000
@@ -35,6 +35,7 @@ class Config(experiment.Options):
     lanes: int | None = None  # clients at once on each device; by default 1 on a CPU core, else as many as fit
     centralised_epochs: int = 20  # with all data in one place
     centralised_learning_rate: float = 0.03  # with 0.1 the end of centralised training is noisy
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"num_clients": 50, "cohort": 10, "rounds": 20, "epochs": 1, "centralised_epochs": 1}
@@ -48,12 +49,13 @@ def works(config: Config, loss: Callable) -> tuple[core.ClientWork, core.ClientW
 
 def main(config: Config) -> None:
     """Trains with and without a federation, then shows a table, two plots and the summary."""
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=config.alpha)
-    population = data.by_owner(train, owner, num_classes=10)
-    print(data.skew.table(data.skew.skew(population, num_classes=10)), "\n")
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
+    print(data.skew.table(data.skew.skew(population, num_classes=dataset.num_classes)), "\n")
 
-    model = models.two_nn()
+    model = dataset.model(config.model)
     loss, metrics = models.cross_entropy(model), models.metrics(model)
     client_map, place = experiment.over_devices(experiment.client_map(config.lanes))
     spread, test = place((population, test))

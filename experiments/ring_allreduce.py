@@ -192,4 +192,4 @@ def read(value: list[int]) -> tuple[int, str]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="devices")

@@ -26,7 +26,7 @@ from jfed.data import augment
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 5
@@ -38,7 +38,8 @@ class Config(experiment.Options):
     learning_rate: float = 0.1
     server_steps: int = 25  # on its labels, after each round; at least one pass over them
     every: int = 5  # rounds between evaluations
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
+    num_clients: int = 100  # if --data has no clients of its own
 
 
 SMOKE = {"seeds": 1, "labels": (100,), "rounds": 4, "cohort": 3, "every": 2}
@@ -54,8 +55,14 @@ ALL = "all images labelled, FedAvg"
 
 def main(config: Config) -> None:
     """Trains each way with each number of labels, then shows a table and the accuracy by round."""
-    train, test, population = data.mnist_by_writer(embedded=config.smoke, download=config.download)
-    model = models.two_nn()
+    dataset = config.given_dataset()
+    if dataset is None:
+        train, test, writers = data.mnist_by_writer(embedded=config.smoke, download=config.download)
+        dataset = experiment.Dataset("MNIST", train, test, num_classes=10, clients=writers)
+    dataset.require_images()
+    train, test = dataset.train, dataset.test
+    population = config.population(dataset, num_clients=config.num_clients, partition="iid")
+    model = dataset.model(config.model)
     loss, metrics = models.cross_entropy(model), models.metrics(model)
     optimizer = optax.sgd(config.learning_rate)
     augmented = augment.chain(augment.shift(2), augment.hole(8))
@@ -80,7 +87,7 @@ def main(config: Config) -> None:
         found: list[dict[str, list[float]]] = []
         for seed in range(config.seeds):
             keys = jax.random.split(jax.random.key(seed), 4)
-            known = data.few_of_each(keys[0], train, each=labels // 10)
+            known = data.few_of_each(keys[0], train, each=labels // dataset.num_classes)
             batch = min(config.batch_size, labels)
             epochs = max(round(config.server_steps * batch / labels), 1)
             at_server = local.sgd(loss, optimizer, batch_size=batch, epochs=epochs)

@@ -192,4 +192,4 @@ def unequal(config: Config, results: dict[str, dict[str, Any]]) -> list[Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="workers")

@@ -37,7 +37,7 @@ from jfed.parallel.server.parameter_server import run_server, run_worker
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -52,6 +52,7 @@ class Config(experiment.Options):
     target: float = 0.8  # test accuracy
     delays: tuple[int, ...] = (0, 1, 2, 4, 8, 16, 32)  # staleness to compare, the same for all gradients
     real_epochs: int = 2  # of the server and two workers in processes of their own
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -78,7 +79,8 @@ OF_REAL = {
 
 def main(config: Config) -> None:
     """Trains by each kind of update, with each fixed staleness and by real processes, and shows tables and plots."""
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     half_epoch = max(len(train["y"]) // config.batch_size // 2, 1)  # in gradients
     median = jnp.exp(config.pace * jax.random.normal(jax.random.key(0), (config.workers,)))
     arrivals = functools.partial(simulated, availability.lognormal(median, sigma=config.sigma))
@@ -97,7 +99,7 @@ def main(config: Config) -> None:
         "sync_vs_async",
         config,
         {name: {"method": method} | values for name, values in (updates | delayed).items()},
-        "two_nn",
+        config.model,
         data.population(train, [len(train["y"])]),
         test,
         rounds=2 * half_epoch * config.epochs,
@@ -112,7 +114,7 @@ def main(config: Config) -> None:
     found = {}
     for name, bound, buffer in REAL:
         own = report.open_run(result.folder / f"real {name}", result.run.config, resume=True)
-        found[name] = own.summary or report.finish(own, real(config, bound, buffer), show=False)
+        found[name] = own.summary or report.finish(own, real(config, dataset, bound, buffer), show=False)
     rows = [{"updates": name} | {words: one[key] for key, words in OF_REAL.items()} for name, one in found.items()]
     print(report.table("Two workers in processes on this machine, and the simulation of their trace", rows), "\n")
     summary |= {f"real {name}_{key}": one[key] for name, one in found.items() for key in OF_REAL}
@@ -199,18 +201,19 @@ def worded(grid: report.Grid, setting: dict[str, float]) -> str:
     return ", ".join(f"{value:g}{'*' * (name in run.at_grid_edge(grid, setting))}" for name, value in setting.items())
 
 
-def real(config: Config, bound: int | None, buffer: int) -> dict[str, Any]:
+def real(config: Config, dataset: experiment.Dataset, bound: int | None, buffer: int) -> dict[str, Any]:
     """Trains with a server in this process and two workers in their own, on CPUs, then simulates their trace."""
-    train, test = data.fashion_small()
-    model, key = models.two_nn(), jax.random.key(0)
+    train, test = dataset.train, dataset.test
+    model, key = dataset.model(config.model), jax.random.key(0)
     batch, optimizer = random_batch(config.batch_size), optax.sgd(RATE)
     epoch = len(train["y"]) // config.batch_size
-    rounds = epoch * config.real_epochs
+    rounds = epoch * config.real_epochs // buffer * buffer
     authkey = secrets.token_bytes(16)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = probe.getsockname()
     spawn = multiprocessing.get_context("spawn")
-    workers = [spawn.Process(target=worker_process, args=(address, authkey, w, config.batch_size)) for w in range(2)]
+    task = (dataclasses.replace(dataset, clients=None), config.model, config.batch_size)  # no arrays of a device
+    workers = [spawn.Process(target=worker_process, args=(address, authkey, w, *task)) for w in range(2)]
     with jax.default_device(jax.local_devices(backend="cpu")[0]):
         params = model.init(jax.random.key(1))
         for worker in workers:
@@ -238,11 +241,12 @@ def real(config: Config, bound: int | None, buffer: int) -> dict[str, Any]:
         }
 
 
-def worker_process(address: tuple[str, int], authkey: bytes, worker: int, batch_size: int) -> None:
+def worker_process(
+    address: tuple[str, int], authkey: bytes, worker: int, dataset: experiment.Dataset, name: str, batch_size: int
+) -> None:
     """The main function of a worker process."""
     jax.config.update("jax_platforms", "cpu")
-    train, _ = data.fashion_small()
-    model = models.two_nn()
+    train, model = dataset.train, dataset.model(name)
     params = model.init(jax.random.key(1))
     join = {"address": address, "authkey": authkey, "worker": worker}
     run_worker(models.cross_entropy(model), params, train, batch=random_batch(batch_size), **join)
@@ -255,4 +259,4 @@ def all_examples(population: core.Population, key: jax.Array, t: jax.Array) -> c
 
 if __name__ == "__main__":
     former = {"batch_size": 32, "learning_rates": (0.05, 0.1), "delays": (0, 2)}  # of the smoke run
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults=former, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, former_defaults=former, join=True, participants="workers")

@@ -60,7 +60,7 @@ COLUMNS = {  # of the table, by metric
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -75,6 +75,7 @@ class Config(experiment.Options):
     ways: tuple[str, ...] = tuple(WAYS)[:-1]  # "tiers of speed", a simpler TiFL, runs only if it is named
     phones: int = 20_000  # in the plot of a day
     country: str = "world"  # whose electricity the phones use
+    model: str = "two_nn"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -95,10 +96,11 @@ def main(config: Config) -> None:
     if odd := set(config.ways) - set(WAYS):
         raise ValueError(f"time_to_accuracy(ways={sorted(odd)}): choose among {', '.join(WAYS)}.")
     systems.carbon(0.0, config.country)  # an unknown one is refused before anything trains
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    train, test = dataset.train, dataset.test
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=0.3)
-    population = data.by_owner(train, owner, num_classes=10)
-    model = models.two_nn()
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
+    model = dataset.model(config.model)
     loss, metrics = models.cross_entropy(model), models.metrics(model)
     work = local.sgd(loss, optax.sgd(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)
     fleet = systems.phones(jax.random.key(1), config.num_clients)

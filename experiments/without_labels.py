@@ -30,7 +30,7 @@ WAYS = ("pixels", "an untrained encoder", "SimCLR, FedAvg", "BYOL, FedAvg", "BYO
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 1
@@ -43,7 +43,8 @@ class Config(experiment.Options):
     temperature: float = 0.2  # of SimCLR
     unseen: int = 5000  # test images
     ways: tuple[str, ...] = WAYS
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "mlp:256"  # the encoder, with 64 outputs: a name as in `jfed compare`, or net.py:Net
+    num_clients: int = 100  # if --data has no clients of its own
 
 
 SMOKE = {"seeds": 1, "labels": (2,), "rounds": 1, "cohort": 2, "unseen": 100, "ways": WAYS[1::3]}
@@ -67,9 +68,15 @@ def main(config: Config) -> None:
     """Trains an encoder in each way, then shows the accuracy of linear classifiers on its codes."""
     if odd := set(config.ways) - set(WAYS):
         raise ValueError(f"without_labels(ways={sorted(odd)}): choose among {', '.join(WAYS)}.")
-    train, test, population = data.mnist_by_writer(embedded=config.smoke, download=config.download)
+    dataset = config.given_dataset()
+    if dataset is None:
+        train, test, writers = data.mnist_by_writer(embedded=config.smoke, download=config.download)
+        dataset = experiment.Dataset("MNIST", train, test, num_classes=10, clients=writers)
+    dataset.require_images()
+    train, test = dataset.train, dataset.test
+    population = config.population(dataset, num_clients=config.num_clients, partition="iid")
     unseen = {name: values[: config.unseen] for name, values in test.items()}
-    encoder, predictor = models.mlp(784, HIDDEN, CODE), head()
+    encoder, predictor = dataset.model(config.model, outputs=CODE), head()
     projected = models.chain(encoder, head())  # losses compare projections, and classifiers see what is projected
     augmented = augment.chain(augment.crop(0.6), augment.shift(2), augment.hole(7))
     client_map, place = experiment.over_devices(experiment.client_map())
@@ -78,7 +85,9 @@ def main(config: Config) -> None:
 
     def probed(encode: Callable[[jax.Array], jax.Array], key: jax.Array) -> list[float]:
         known = [data.few_of_each(key, train, each=labels) for labels in config.labels]
-        return [100 * run.linear_probe(encode, few, unseen, num_classes=10, penalty=0.01) for few in known]
+        return [
+            100 * run.linear_probe(encode, few, unseen, num_classes=dataset.num_classes, penalty=0.01) for few in known
+        ]
 
     def learnt(loss: Callable, make: Callable[..., core.Algorithm], key: jax.Array) -> list[float]:
         work = local.sgd(loss, optax.adam(config.learning_rate), batch_size=config.batch_size, epochs=config.epochs)

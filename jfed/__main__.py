@@ -14,6 +14,7 @@ from pathlib import Path
 
 import jfed
 from jfed import _machine, _stopwatch, experiments
+from jfed.experiment import _flags, _help
 
 _COMMANDS = {
     "check": "command:check",
@@ -43,19 +44,24 @@ commands:
 
 `jfed COMMAND --help` shows a command's options. `python -m jfed` is the same as
 `jfed`. `jfed list experiments` shows {count} scripts that run like quickstart."""
-_EXPERIMENTS = {
-    "Start here": "quickstart four_types fedavg_mnist fedavg_shakespeare",
-    "Non-IID data and personal models": "niid_bench scaffold_similarity adaptive_servers imbalance fairness_qfedavg "
-    "personalisation",
-    "Phones, stragglers and energy": "time_to_accuracy fedprox_stragglers async_vs_sync carbon",
-    "Compression": "quantization_bits compression_frontier distributed_mean pruning",
-    "Privacy and attacks": "dp_fedavg secure_aggregation gradient_inversion robust_aggregation foolsgold",
-    "Without a server": "gossip_topologies decentralised_noniid choco dropped_messages",
-    "Training on many devices": "ring_allreduce data_parallel_costs model_parallel_costs pipeline_schedules "
-    "hybrid_alexnet train_lm sync_vs_async diloco slow_links",
-    "Pretrained models": "fine_tune_lm fine_tune_classifier lora frozen_features",
-    "Vertical and split learning": "vertical_adult few_in_common fewer_exchanges label_leakage split_costs",
-    "Few labels, and incentives": "semi_supervised without_labels buying_labels contributions client_values",
+_EXPERIMENTS = {  # by topic, also for experiments/README.md
+    "Start here": "quickstart",
+    "Distributed, offloading, federated and collaborative learning": "four_types",
+    "Data parallelism: all-to-all, parameter servers and the ring": "ring_allreduce data_parallel_costs sync_vs_async "
+    "diloco slow_links",
+    "Model parallelism, hybrid parallelism and pipelines": "model_parallel_costs hybrid_alexnet pipeline_schedules "
+    "train_lm",
+    "Compression: quantisation and pruning": "quantization_bits pruning compression_frontier distributed_mean",
+    "Federated methods: stragglers, imbalance and non-IID data": "fedavg_mnist fedprox_stragglers async_vs_sync "
+    "fairness_qfedavg personalisation imbalance niid_bench scaffold_similarity adaptive_servers",
+    "Phones, energy and online learning": "time_to_accuracy carbon",
+    "Privacy and attacks": "gradient_inversion secure_aggregation dp_fedavg robust_aggregation foolsgold",
+    "Labels: next words, incentives, and learning without labels": "fedavg_shakespeare buying_labels contributions "
+    "client_values semi_supervised without_labels",
+    "Vertical, split and transfer learning": "vertical_adult few_in_common fewer_exchanges label_leakage split_costs "
+    "frozen_features",
+    "Decentralised learning without a server": "gossip_topologies decentralised_noniid choco dropped_messages",
+    "Fine-tuning pretrained models": "fine_tune_lm fine_tune_classifier lora",
 }
 
 
@@ -75,8 +81,10 @@ def main(arguments: list[str] | None = None) -> int:
     if name in ("--version", "-V"):
         print(f"jfed {jfed.__version__}")
         return 0
+    if name == "compare":
+        _end_with_help(options)
     if name in _COMMANDS:
-        is_long = name == "compare" and not {"-h", "--help"} & {*options}
+        is_long = name == "compare"
         atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
         with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
             from jfed._distributed import _sigterm
@@ -94,6 +102,17 @@ def main(arguments: list[str] | None = None) -> int:
     sys.argv = [f"python -m jfed {name}", *options]  # which is what --help shows as its usage
     runpy.run_path(str(scripts[name]), run_name="__main__")
     return 0
+
+
+def _end_with_help(options: list[str]) -> None:
+    """Prints the help of `compare` and exits, if its options ask for it. This imports no JAX."""
+    for flag in _flags.flags(options):
+        if flag.words[0].partition("=")[0] in ("-h", "--help"):
+            try:
+                print(_help.text(flag.values))
+            except ValueError as error:
+                sys.exit(f"error: {error}")
+            sys.exit(0)
 
 
 def _scripts() -> dict[str, Path]:

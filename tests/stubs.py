@@ -72,7 +72,7 @@ def stated_options() -> dict[Callable, list[str]]:
     of_replay = (*options.names("sgd", "recipe"), "cohorts", "batches", "test")
     of_graphs = [npz.read_npz, planetoid.read_planetoid, text_folders.read_tu, text_folders.read_ogb]
     of_graphs += [libraries.from_pyg, libraries.from_networkx, tables.read_tables]
-    decentralised = sys.modules["jfed.gossip.decentralised"]
+    decentralised = importlib.import_module("jfed.gossip.decentralised")
     return {
         run.compare: [*of_compare, ANY_NAME],
         run.profile: [*(name for name in of_compare if name in of_round), ANY_NAME],

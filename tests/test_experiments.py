@@ -87,6 +87,21 @@ def test_a_script_loads_and_knows_the_settings_of_its_smoke_run(name):
     assert smoke.smoke and smoke != plain
 
 
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_num_clients_sets_the_number_of_participants_by_whatever_name_a_script_has_it(name):
+    usual = options_of(name, "--smoke")
+    for field in vars(usual).keys() & {"num_clients", "clients", "devices", "workers", "peers"}:
+        chosen = options_of(name, "--smoke", "--num-clients", "7")
+        assert vars(chosen) | {field: getattr(usual, field)} == vars(usual) and getattr(chosen, field) in (7, (7,))
+
+
+def test_a_file_may_give_num_clients_and_the_command_line_comes_first(tmp_path):
+    (tmp_path / "c.yaml").write_text("num_clients: 6")
+    assert options_of("choco", "--config", str(tmp_path / "c.yaml")).peers == 6
+    assert options_of("choco", "--config", str(tmp_path / "c.yaml"), "--peers", "4").peers == 4
+    assert options_of("ring_allreduce", "--num_clients=3", "--smoke").devices == (3,)
+
+
 def test_scripts_take_the_options_of_documented_commands():
     assert {name for name, _ in COMMANDS} == set(SCRIPTS)
     for name, options in COMMANDS:
@@ -178,6 +193,11 @@ def test_a_script_in_a_process_of_its_own_ends_in_one_line(tmp_path):
 @pytest.mark.parametrize(
     ("command", "words"),
     [
+        ("four_types --model lenet5 --hidden 50", "--hidden: it has no use with --model"),
+        ("fedprox_stragglers --data heart --mnist-rounds 100", "--mnist-rounds: it has no use with --data"),
+        ("niid_bench --data heart --side 14", "--side: it has no use with --data"),
+        ("contributions --num-clients 5", "heart has 4 clients of its own"),
+        ("personalisation --label outcome", "--label: it names a column of a table"),
         ("diloco --length 32", "no use without --model"),
         ("diloco --model gpt2 --width 32", "no use with --model"),
         ("diloco --model gpt2 --mesh workers=2,model=4 --workers 4", "it counts the workers"),
@@ -186,3 +206,17 @@ def test_a_script_in_a_process_of_its_own_ends_in_one_line(tmp_path):
 )
 def test_an_option_without_a_use_is_refused_also_with_its_default_value(command, words):
     assert words in fails_here(*command.split())
+
+
+TAKE_DATA = [name for name in SCRIPTS if "experiment.DataOptions" in (HOUSE / "experiments" / f"{name}.py").read_text()]
+
+
+@pytest.mark.parametrize("name", TAKE_DATA)
+def test_a_script_reads_the_data_that_it_is_given(name):
+    assert "there is no data 'fashon_small'" in fails_here(name, "--smoke", "--data", "fashon_small")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in TAKE_DATA if name not in PUBLISHED])
+def test_a_script_builds_the_model_that_it_is_given(name):
+    assert "there is no model 'lenet6'" in fails_here(name, "--smoke", "--model", "lenet6")

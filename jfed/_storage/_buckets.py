@@ -18,8 +18,6 @@ from pathlib import PurePosixPath
 from types import SimpleNamespace
 from typing import Any
 
-from jfed import messages
-
 SCHEMES = {"gs": "gcs", "s3": "s3"}
 """TensorStore's driver for each."""
 
@@ -186,6 +184,8 @@ class BucketPath:
         with contextlib.suppress(TimeoutError):
             return request.result(_SILENT)
         limit = _LAST_ANSWER + size / _SLOWEST
+        from jfed import messages  # which imports JAX, as `jfed --help` must not
+
         messages.note(f"{self} has not answered in {_SILENT:g} s; waiting for up to {limit / 60:.0f} more minutes")
         try:
             return request.result(limit)

@@ -2,41 +2,14 @@
 
 import dataclasses
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar, get_args, get_type_hints
 
 from jfed.experiment import _by_name
+from jfed.experiment._flags import Flag, flags, words
 from jfed.experiment.folder import _config
 
 _Options = TypeVar("_Options")
-
-
-class Flag(NamedTuple):
-    """An option of a command line, with the words that follow it."""
-
-    name: str  # with underscores, and without its dashes; "help" for words before the first option
-    values: list[str]
-    words: list[str]  # as they were written
-
-
-def flags(arguments: Sequence[str]) -> list[Flag]:
-    """Cuts a command line before each option; `--name=value` is an option and its value."""
-    found: list[Flag] = []
-    for word in arguments:
-        if word.startswith("--") and len(word) > 2:
-            name, has_value, value = word[2:].partition("=")
-            found.append(Flag(name.replace("-", "_"), [value] if has_value else [], [word]))
-        elif found and word != "-h":
-            found[-1].values.append(word)
-            found[-1].words.append(word)
-        else:
-            found.append(Flag("help", [], [word]))
-    return found
-
-
-def words(flags: Iterable[Flag]) -> list[str]:
-    """The command line of some options."""
-    return [word for flag in flags for word in flag.words]
 
 
 def parsed(options: type[_Options], arguments: Sequence[str], program: str | None, **more: Any) -> _Options:
@@ -53,7 +26,30 @@ def names_in(arguments: Sequence[str]) -> set[str]:
     return names | {name.removeprefix("no_") for name in names}
 
 
-def with_config(options: type, arguments: Sequence[str]) -> list[str]:
+def aliases_and_help(options: Any, participants: str | None) -> tuple[dict[str, str], str | None]:
+    """The option of a script that each alias stands for, and the script's docstring with a line about the alias."""
+    docstring = sys.modules[options.__module__].__doc__
+    if participants is None:
+        return {}, docstring
+    if participants not in options.__dataclass_fields__ or "num_clients" in options.__dataclass_fields__:
+        raise ValueError(
+            f"cli(participants={participants!r}): it must name an option of a script that has no option num_clients. "
+            "Name that option, or leave the argument out."
+        )
+    line = f"--num-clients is another name for --{participants.replace('_', '-')}."
+    return {"num_clients": participants}, f"{docstring or ''}\n{line}"
+
+
+def unaliased(arguments: Sequence[str], aliases: Mapping[str, str]) -> list[str]:
+    """The command line with the name of its option in place of each alias; names have underscores."""
+    found = []
+    for flag in flags(arguments):
+        is_alias = flag.name in aliases
+        found += [f"--{aliases[flag.name].replace('_', '-')}", *flag.values] if is_alias else flag.words
+    return found
+
+
+def with_config(options: type, arguments: Sequence[str], aliases: Mapping[str, str]) -> list[str]:
     """The command line of an experiment, with the other options of the file that `--config` names."""
     given = flags(arguments)
     files = [flag for flag in given if flag.name == "config" and "config" not in get_type_hints(options)]
@@ -65,7 +61,7 @@ def with_config(options: type, arguments: Sequence[str]) -> list[str]:
         values, *more = _config.read(files[0].values[0])
         if more:
             raise ValueError("--config: the file has several documents; an experiment takes one.")
-        from_file = _of_file(options, values)
+        from_file = _of_file(options, {aliases.get(name.replace("-", "_"), name): x for name, x in values.items()})
     except ValueError as error:
         sys.exit(f"error: {error}")
     given = [flag for flag in given if flag not in files]

@@ -97,6 +97,7 @@ def cli(
     smoke: dict[str, Any],
     former_defaults: Mapping[str, Any] | None = None,
     join: bool = False,
+    participants: str | None = None,
 ) -> None:
     """Reads the command line of an experiment into `options` and calls `main` with them.
 
@@ -125,12 +126,15 @@ def cli(
         started with it then resumes with the same command line.
       join: whether the tasks of `srun` or `mpirun` join into one program without that flag, if they have the same
         command line. All must then compute the same, and only the first writes and prints.
+      participants: the option that counts the clients, workers, peers or devices, if it is not called `num_clients`.
+        `--num-clients` is then another name for it.
     """
+    aliases, description = _parser.aliases_and_help(options, participants)
     common = {flag for flag, field in _COMMON_FLAGS.items() if field not in options.__dataclass_fields__}
     flags = common.intersection(sys.argv[1:])
-    arguments = [word for word in sys.argv[1:] if word not in flags]
-    with_config = _parser.with_config(options, arguments)
-    chosen = _parser.parsed(options, with_config, None, description=sys.modules[options.__module__].__doc__)
+    arguments = _parser.unaliased([word for word in sys.argv[1:] if word not in flags], aliases)
+    with_config = _parser.with_config(options, arguments, aliases)
+    chosen = _parser.parsed(options, with_config, None, description=description)
     typed, named = _parser.names_in(arguments), _parser.names_in(with_config)
     if chosen.smoke:
         untouched = [name for name in smoke.keys() - typed if getattr(chosen, name) == getattr(options, name)]

@@ -48,8 +48,8 @@ FAULTS = [
     Fault(
         "help: an experiment has no topic",
         "jfed/__main__.py",
-        '"quickstart four_types ',
-        '"quickstart ',
+        '"quantization_bits pruning ',
+        '"quantization_bits ',
         "tests/test_main.py",
     ),
     Fault(

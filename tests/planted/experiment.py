@@ -325,4 +325,18 @@ FAULTS = [
         "if x.size != y.size:",
         "tests/experiment/test_own_parts.py -k wrong",
     ),
+    Fault(
+        "script data: test rows are not standardised",
+        "jfed/experiment/script_data.py",
+        "/ deviation} for part in (train, test))",
+        "/ deviation} if part is not test else part for part in (train, test))",
+        "tests/experiment/test_script_data.py -k standardised",
+    ),
+    Fault(
+        "script data: clients keep their unscaled examples",
+        "jfed/experiment/script_data.py",
+        "whole.train._replace(examples=jax.device_put(train))",
+        "whole.train",
+        "tests/experiment/test_script_data.py -k standardised",
+    ),
 ]

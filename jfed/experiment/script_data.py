@@ -1,0 +1,168 @@
+"""The options `--data` and `--model` of experiment scripts, which the readers and the models of `compare` serve.
+
+Notation: E examples, N clients.
+"""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from jfed import data, messages, models
+from jfed.core import Population
+from jfed.experiment import registry
+from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import contents, held_out, reading
+from jfed.experiment._workloads.data.record import Data
+from jfed.experiment.script import Options
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Dataset:
+    """Examples for classification, as `DataOptions.dataset` returns them.
+
+    Attributes:
+      name: for titles and messages.
+      train: the examples of all clients, with inputs "x" [E, ...] and class numbers "y" [E].
+      test: the test examples, in the same form.
+      num_classes: the number of classes.
+      clients: the training examples by client, if the data have clients of their own.
+      client_names: their names, if they have any.
+    """
+
+    name: str
+    train: dict[str, Any]
+    test: dict[str, Any]
+    num_classes: int
+    clients: Population | None = None
+    client_names: Sequence[str] = ()
+
+    @property
+    def has_images(self) -> bool:
+        """Whether the inputs are images [E, height, width, channels] with values in [0, 1]."""
+        x = self.train["x"]
+        return x.ndim == 4 and x.shape[-1] in (1, 3) and bool(0 <= x.min() and x.max() <= 1)
+
+    def require_images(self) -> None:
+        """Raises a `ValueError` unless the inputs are images."""
+        if not self.has_images:
+            raise ValueError(
+                f"--data {self.name}: this experiment needs grey or colour images with values in [0, 1], and the "
+                f"inputs have the shape {self.train['x'].shape[1:]}. Give a folder of images, or fashion_small."
+            )
+
+    def model(self, name: str, *, outputs: int | None = None) -> models.Model:
+        """Builds a model such as "lenet5", "mlp:64" or "net.py:Net", by default with an output for each class."""
+        outputs = outputs or self.num_classes
+        plan = blueprints.blueprint(name, self.train, self.test)
+        model = blueprints.built(plan._replace(outputs=outputs))
+        x = self.train["x"][:2]
+        try:
+            shape = jax.eval_shape(lambda key: model.apply(model.init(key), x), jax.random.key(0)).shape[1:]
+        except Exception as error:  # each library has errors of its own for a wrong shape
+            reason = str(error).partition("\n")[0].rstrip(".")
+            raise ValueError(
+                f"--model {name}: it cannot take the inputs of {self.name}, of shape {x.shape[1:]} ({reason}). "
+                "Give another model; mlp:64 takes any shape."
+            ) from error
+        if shape != (outputs,):
+            raise ValueError(
+                f"--model {name}: its output for one example has the shape {shape}, not {(outputs,)}. Let its function "
+                "or class take num_classes, or give another model, such as mlp:64."
+            )
+        return model
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class DataOptions(Options):
+    """Options of an experiment that also runs on other data for classification, as `jfed compare` names them.
+
+    >>> heart = DataOptions(data="heart").dataset("mnist")
+    >>> heart.num_classes, heart.train["x"].shape, len(heart.clients.size)
+    (2, (740, 32), 4)
+    """
+
+    data: str | None = None
+    """Other data than the script's own: a name such as cifar10, a folder of images, a table, or mine.py:examples."""
+    label: str | None = None
+    """The column to predict, if `data` is a table."""
+    client: str | None = None
+    """The column that names each row's client, if `data` is a table."""
+    download: bool = False
+    """Fetch the data set if it is not found."""
+
+    def dataset(self, usual: str) -> Dataset:
+        """Reads the data that `--data` names, or else the data set `usual`."""
+        return self.given_dataset() or _read(usual, {}, download=self.download)
+
+    def given_dataset(self) -> Dataset | None:
+        """Reads the data that `--data` names, if any. Pixels are scaled to [0, 1], and tables are standardised."""
+        columns = {name: column for name, column in self.named("label", "client").items() if column is not None}
+        for name in columns:
+            if self.data is None or name not in reading.reader_options(self.data):
+                raise ValueError(f"--{name}: it names a column of a table. Give a table as --data, or leave it out.")
+        return None if self.data is None else _read(self.data, columns, download=self.download)
+
+    def population(self, dataset: Dataset, *, num_clients: int, partition: str, seed: int = 0) -> Population:
+        """Returns the clients that the data have, or else makes some.
+
+        Args:
+          dataset: the data.
+          num_clients: the number of clients to make.
+          partition: how to make them, such as "iid" or "dirichlet:0.5".
+          seed: draws the partition.
+
+        Returns:
+          The training examples by client.
+        """
+        if dataset.clients is None:
+            owner = registry.owners(partition, jax.random.key(seed), dataset.train, num_clients)
+            return data.by_owner(dataset.train, owner, num_classes=dataset.num_classes)
+        if self.is_on_command_line("num_clients") and num_clients != len(dataset.clients.size):
+            raise ValueError(
+                f"--num-clients {num_clients}: {dataset.name} has {len(dataset.clients.size)} clients of its own. "
+                "Leave the option out."
+            )
+        return dataset.clients
+
+    def refuse_beside(self, option: str, *replaced: str) -> None:
+        """Raises a `ValueError` if `option` has a value, and the command line gives an option that it replaces."""
+        for name in replaced:
+            if getattr(self, option) is not None and self.is_on_command_line(name):
+                raise ValueError(f"--{name.replace('_', '-')}: it has no use with --{option}. Leave one of them out.")
+
+
+def _read(source: str, columns: dict[str, str], *, download: bool) -> Dataset:
+    whole = reading.read(source, None, columns | {"download": download})
+    _check_classes(source, whole)
+    if whole.test is None:
+        whole = held_out.at_random(whole)
+    train, test = jax.tree.map(np.asarray, (examples_of(whole.train), examples_of(whole.test)))
+    if whole.usual.get("standardise"):
+        mean, deviation = blueprints.moments(whole.train)
+        train, test = (part | {"x": (part["x"] - mean) / deviation} for part in (train, test))
+    elif train["x"].dtype == np.uint8 and train["x"].ndim > 2:
+        train, test = (part | {"x": part["x"] / np.float32(255)} for part in (train, test))
+    if whole.kind != "arrays":
+        messages.note(contents.text(whole))
+    num_classes = max(len(whole.classes), *(int(np.max(part["y"])) + 1 for part in (train, test)))
+    clients = None
+    if isinstance(whole.train, Population):
+        clients = whole.train._replace(examples=jax.device_put(train))
+    return Dataset(whole.name, train, test, num_classes, clients, whole.clients)
+
+
+def _check_classes(source: str, whole: Data) -> None:
+    """Refuses all but one array of inputs and one class number for each example, such as texts, graphs or amounts."""
+    examples = examples_of(whole.train)
+    if isinstance(examples, Mapping) and all(hasattr(examples.get(name), "dtype") for name in "xy"):
+        y = examples["y"]
+        if y.ndim == 1 and y.dtype.kind in "iu" and y.min() >= 0 and whole.kind != "regression":
+            return
+    raise ValueError(
+        f"--data {source}: this experiment needs an array of inputs and one class for each example. Give such data, "
+        "or use `jfed compare`, which also takes texts, graphs and regression."
+    )

@@ -1,0 +1,80 @@
+"""`--data` and `--model` of scripts give the examples and models of `compare`, or one line that says why not."""
+
+import jax
+import numpy as np
+import pytest
+from PIL import Image
+
+from jfed import data, models
+from jfed.experiment import DataOptions
+
+NET = """
+from jfed import models
+
+def sized(num_features, num_classes):
+    return models.mlp(num_features, 3, num_classes)
+
+def for_digits():
+    return models.two_nn()
+
+def five_outputs(num_features):
+    return models.mlp(num_features, 5)
+"""
+
+
+@pytest.fixture
+def table(tmp_path):
+    rows = [f"{1000 + 7 * i},{i % 5},{'abc'[i % 3]},site {i % 2},{i / 7}" for i in range(60)]
+    (tmp_path / "rows.csv").write_text("\n".join(["income,visits,kind,site,amount", *rows]))
+    return str(tmp_path / "rows.csv")
+
+
+def test_without_the_option_the_data_and_a_named_model_are_those_of_the_kit():
+    dataset, (train, test) = DataOptions().dataset("fashion_small"), data.fashion_small()
+    jax.tree.map(np.testing.assert_array_equal, (dataset.train, dataset.test), (train, test))
+    assert dataset.num_classes == 10 and dataset.has_images and dataset.clients is None
+    built, by_hand = (model.init(jax.random.key(0)) for model in (dataset.model("mlp:3"), models.mlp(784, 3, 10)))
+    jax.tree.map(np.testing.assert_array_equal, built, by_hand)
+
+
+def test_a_table_is_standardised_by_its_training_rows_and_keeps_its_clients(table):
+    options = DataOptions(data=table, label="kind", client="site")
+    dataset = options.dataset("mnist")
+    assert (dataset.num_classes, list(dataset.client_names)) == (3, ["site 0", "site 1"])
+    np.testing.assert_allclose([dataset.train["x"].mean(0), dataset.train["x"].std(0) - 1], 0, atol=1e-5)
+    income = np.concatenate([dataset.train["x"][:, 0], dataset.test["x"][:, 0]])
+    np.testing.assert_allclose(np.diff(np.sort(income)), np.ptp(income) / 59, rtol=1e-3)  # one scale for both parts
+    clients = options.population(dataset, num_clients=5, partition="iid")
+    assert len(clients.size) == 2 and np.array_equal(clients.examples["x"], dataset.train["x"])
+
+
+def test_a_folder_of_images_has_pixels_up_to_one_and_is_dealt_to_clients(tmp_path):
+    for i in range(20):
+        (tmp_path / "ab"[i % 2]).mkdir(exist_ok=True)
+        Image.new("RGB", (6, 6), (255, 51, i)).save(tmp_path / "ab"[i % 2] / f"{i}.png")
+    options = DataOptions(data=str(tmp_path))
+    dataset = options.dataset("mnist")
+    for part in (dataset.train, dataset.test):
+        np.testing.assert_allclose(part["x"][:, 0, 0, :2] - np.array([[1.0, 0.2]]), 0, atol=1e-6)
+    assert dataset.has_images and list(options.population(dataset, num_clients=4, partition="iid").size) == [4] * 4
+
+
+def test_a_model_of_a_file_gets_the_sizes_of_the_data_or_is_refused_in_one_line(tmp_path):
+    (tmp_path / "net.py").write_text(NET)
+    heart = DataOptions().dataset("heart")
+    model = heart.model(f"{tmp_path}/net.py:sized", outputs=4)
+    assert model.apply(model.init(jax.random.key(0)), heart.train["x"][:2]).shape == (2, 4)
+    with pytest.raises(ValueError, match=r"cannot take the inputs of heart, of shape \(32,\) .*mlp:64"):
+        heart.model(f"{tmp_path}/net.py:for_digits")
+    with pytest.raises(ValueError, match=r"has the shape \(5,\), not \(2,\)"):
+        heart.model(f"{tmp_path}/net.py:five_outputs")
+
+
+def test_unfit_data_and_columns_without_a_table_are_refused(table):
+    with pytest.raises(ValueError, match="one class for each example"):
+        DataOptions(data=table, label="amount").given_dataset()
+    with pytest.raises(ValueError, match="needs grey or colour images"):
+        DataOptions().dataset("heart").require_images()
+    for source in (None, "heart"):
+        with pytest.raises(ValueError, match="--client: it names a column of a table"):
+            DataOptions(data=source, client="site").dataset("heart")
