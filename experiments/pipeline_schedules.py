@@ -9,6 +9,9 @@ fixed time and with a transformer.
 
 Command: python -m jfed pipeline_schedules  # 17 minutes; times need as many idle cores as `--devices`
 
+Shorter: `--ways gpipe 1f1b interleaved zb_h1 --microbatches 4 16 --steps 1 --sleepy-steps 1` takes a few minutes. It
+shows memory and the bubble of sleeping stages; that of the transformer needs more steps.
+
 Expected: a bubble of about .16 for 1F1B with 4 microbatches.
 """
 

@@ -7,6 +7,7 @@ import pytest
 from test_experiments import options_of
 
 from jfed import experiment, report
+from jfed.experiment.folder import _changes, _user_code
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,3 +64,23 @@ def test_a_former_default_replaces_neither_another_stored_value_nor_a_flag(tmp_p
     report.open_run(tmp_path, {"batch_size": stored})
     options = options_of("sync_vs_async", "--smoke", "--resume", "--out", str(tmp_path), *flags)
     assert options.batch_size == (64 if flags else 128)
+
+
+def test_a_new_option_changes_no_code_of_a_comparison_and_a_new_default_of_another_class_does():
+    def source(base, scale):
+        @dataclasses.dataclass(frozen=True)
+        class Config(base):
+            rate: float = 0.1
+
+        class Other:
+            def __init__(self, scale=scale):
+                pass
+
+        config = Config()
+        return _user_code.reached([lambda: (print(config), Other())]).source
+
+    before, changed = source(experiment.Options, 1.0), source(experiment.Options, 2.0)
+    assert not _changes._in_common(before, source(experiment.DataOptions, 1.0)) and _changes._in_common(before, changed)
+    name = "the defaults of __init__"
+    released = before | {name: [before[name], "the checksum of the options"]}
+    assert not _changes._in_common(released, before) and _changes._in_common(released, changed)

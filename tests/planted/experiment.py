@@ -339,4 +339,11 @@ FAULTS = [
         "whole.train",
         "tests/experiment/test_script_data.py -k standardised",
     ),
+    Fault(
+        "script data: a new option of a script counts as a change of its code",
+        "jfed/experiment/folder/_user_code.py",
+        "if any(value is constructor for constructor in constructors):",
+        "if False:",
+        "tests/experiment/test_stored_options.py -k a_new_option",
+    ),
 ]

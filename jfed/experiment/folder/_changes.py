@@ -176,7 +176,15 @@ def _in_common(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
         is_checksum = isinstance(was[name], str | list) or isinstance(now[name], str | list)
         return f"the value of {name}" if is_checksum else f"{name} was {was[name]}, is {now[name]}"
 
-    return [phrase(name) for name in was if name in now and was[name] != now[name]]
+    return [phrase(name) for name in was if name in now and not _is_same_entry(name, was[name], now[name])]
+
+
+def _is_same_entry(name: str, was: Any, now: Any) -> bool:
+    """Up to version 0.7, the defaults of a script's options were listed with those of the user's other constructors."""
+    if name == "the defaults of __init__" and isinstance(was, list):
+        current = now if isinstance(now, list) else [now]
+        return all(entry in was for entry in current)
+    return was == now
 
 
 def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

@@ -43,7 +43,10 @@ def of_variables(
     """Describes the result of `_variables.reached`; `contents` replaces each object by what is to be compared of it."""
     entries: dict[str, list[Any]] = {}
     public: set[str] = set()
+    constructors = _constructors_of_options(value for value, _ in variables)
     for value, read in variables:
+        if any(value is constructor for constructor in constructors):
+            continue
         if origin := _origins.of(value):
             public |= origin.factories
         elif _variables.is_public(value):
@@ -56,6 +59,12 @@ def of_variables(
 def is_users_function(value: Any) -> bool:
     """Whether a value is a function whose source counts."""
     return inspect.isfunction(value) and _variables.is_users(value)
+
+
+def _constructors_of_options(values: Iterable[Any]) -> list[Any]:
+    """Those of a script's options. Their defaults change with each new option, and the options that are read count."""
+    classes = [value for value in values if issubclass(type(value), type) and hasattr(value, "_change_no_run")]
+    return [vars(base).get("__init__") for options in classes for base in options.__mro__]
 
 
 def _merged(entries: list[Any]) -> Any:
