@@ -47,7 +47,7 @@ workers, peers or devices is an option, `--num-clients` sets it. The last column
   `--client`, or `mine.py:examples`. Learning rates and targets stay those for the script's own data.
 - `--model` takes a name such as `lenet5` or `mlp:64`, or `net.py:Net`, unless brackets say what else it takes.
 
-Times are for two CPU cores, unless they say otherwise.
+Times are for two CPU cores, unless they say otherwise. The docstrings of some scripts name flags for a shorter run.
 {NOTICE}
 """
 BENCHMARKS_HEAD = f"""# Benchmarks

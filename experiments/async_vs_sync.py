@@ -12,6 +12,8 @@ the target on test data: 0.2 for FedAvg, 0.1 for the others. Messages take no ti
 
 Command: python -m jfed async_vs_sync  # 13 minutes on two CPU cores
 
+Shorter: `--seeds 1 --methods FedAvg FedBuff --learning-rates 0.1` takes a minute, and shows a factor of about 30.
+
 Expected: FedBuff reaches 80 % about 40 times as fast as FedAvg.
 """
 

@@ -15,6 +15,9 @@ epochs here, never in the published code. Batches are shuffled anew in every epo
 
 Command: python -m jfed fedprox_stragglers  # 70 minutes on two CPU cores; needs the MNIST files
 
+Shorter: `--seeds 1 --settings 1_1 --stragglers 0.9 --mus 0 1` takes a minute and needs no files. On Synthetic(1,1),
+FedProx then ends 17 points above FedAvg.
+
 Expected: at 90 % stragglers a gain of 20 points by the paper's reading of curves.
 """
 

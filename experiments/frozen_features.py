@@ -16,7 +16,7 @@ import dataclasses
 import jax
 import numpy as np
 
-from jfed import core, experiment, models, report, tree
+from jfed import core, experiment, models, report
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,6 +37,12 @@ SMOKE = {"side": 28, "examples": 200, "num_clients": 4, "rounds": 2, "learning_r
 AT_ONCE = 50  # images
 
 
+def shuffled(examples: dict) -> dict:
+    """The examples in a fixed random order."""
+    order = np.random.default_rng(0).permutation(len(examples["y"]))
+    return {name: x[order] for name, x in examples.items()}
+
+
 def main(config: Config) -> None:
     """Computes the features, trains on them and on pixels, then shows a table and writes a plot."""
     dataset = config.dataset("fashion_small")
@@ -54,7 +60,7 @@ def main(config: Config) -> None:
 
     train, test = dataset.train, dataset.test
     if config.data is not None:  # a folder is sorted by class, so its first images would lack some
-        train, test = (tree.take(x, np.random.default_rng(0).permutation(len(x["y"]))) for x in (train, test))
+        train, test = (shuffled(x) for x in (train, test))
     train, test = (
         {name: x[:n] for name, x in part.items()}
         for part, n in ((train, config.examples), (test, config.examples // 2))
