@@ -36,6 +36,7 @@ COMPUTED = {
     ("jfed/_moved.py", "name_above"): ["jfed"],
     ("jfed/_moved.py", "attribute"): ["jfed"],
     ("jfed/_storage/_files.py", "opened"): ["bz2", "gzip", "lzma"],
+    ("jfed/experiment/__init__.py", "__getattr__"): ["jfed"],
     ("jfed/report/_trackers.py", "package"): ["wandb", "mlflow"],
 }
 # Only what needs the extra imports these packages, so they may import it in their first lines.
