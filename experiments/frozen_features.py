@@ -16,11 +16,11 @@ import dataclasses
 import jax
 import numpy as np
 
-from jfed import core, data, experiment, models, report
+from jfed import core, experiment, models, report
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -37,8 +37,16 @@ SMOKE = {"side": 28, "examples": 200, "num_clients": 4, "rounds": 2, "learning_r
 AT_ONCE = 50  # images
 
 
+def shuffled(examples: dict) -> dict:
+    """The examples in a fixed random order."""
+    order = np.random.default_rng(0).permutation(len(examples["y"]))
+    return {name: x[order] for name, x in examples.items()}
+
+
 def main(config: Config) -> None:
     """Computes the features, trains on them and on pixels, then shows a table and writes a plot."""
+    dataset = config.dataset("fashion_small")
+    dataset.require_images()
     model, params = models.pretrained(config.model, side=config.side)
     features = jax.jit(model.features)
 
@@ -50,7 +58,9 @@ def main(config: Config) -> None:
                 advance(len(found[-1]))
         return examples | {"x": np.concatenate(found)}
 
-    train, test = data.fashion_small()
+    train, test = dataset.train, dataset.test
+    if config.data is not None:  # a folder is sorted by class, so its first images would lack some
+        train, test = (shuffled(x) for x in (train, test))
     train, test = (
         {name: x[:n] for name, x in part.items()}
         for part, n in ((train, config.examples), (test, config.examples // 2))
