@@ -26,6 +26,8 @@ _GIVEN: dict[AbstractMesh, Mesh] = {}
 
 def automatic(mesh: Any) -> Any:
     """The mesh on which jfed computes if it is given this one: the same devices with automatic axes."""
+    if isinstance(mesh, AbstractMesh):  # for programs that are only traced
+        return mesh.update_axis_types(dict.fromkeys(mesh.explicit_axes, AxisType.Auto))
     if not isinstance(mesh, Mesh) or len(mesh.auto_axes) == len(mesh.axis_names):
         return mesh
     _GIVEN[mesh.abstract_mesh] = mesh

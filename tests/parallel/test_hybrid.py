@@ -14,6 +14,7 @@ from jfed import mesh
 from jfed.analysis import count
 from jfed.collectives import compressed, ring_all_reduce
 from jfed.compress import quantize
+from jfed.parallel import data_parallel
 from jfed.parallel.hybrid import (
     Dense,
     HybridModel,
@@ -251,6 +252,18 @@ def counted(make, model, n, size, shape):
     state = jax.eval_shape(method.init, jax.eval_shape(model.init, KEY))
     shapes = {"x": jax.ShapeDtypeStruct((size, *shape), jnp.float32), "y": jax.ShapeDtypeStruct((size,), jnp.int32)}
     return count.traced(method.round, state, shapes, KEY)
+
+
+@pytest.mark.parametrize("kind", ["hybrid", "data_parallel"])
+def test_an_abstract_mesh_with_explicit_axes_counts_as_one_with_automatic_axes(kind):
+    dense = (Dense(jnp.zeros((F, 8)), jnp.zeros(8)),)
+    model = HybridModel(lambda key: HybridParams(jnp.zeros((SIDE, F)), dense), lambda w, x: x @ w)
+    make = functools.partial(hybrid, model, loss, RATES)
+    if kind == "data_parallel":
+        make = functools.partial(data_parallel, lambda w, rows, key: loss(whole(model)(w, rows["x"]), rows["y"]), RATES)
+    explicit = AbstractMesh((4,), ("workers",), axis_types=(AxisType.Explicit,))
+    sent = counted(lambda workers: make(workers=explicit), model, 4, 16, (SIDE,)).sent
+    assert sent.min() > 0 and (sent == counted(make, model, 4, 16, (SIDE,)).sent).all()
 
 
 @pytest.mark.slow
