@@ -25,6 +25,13 @@ FAULTS = [
         "tests/privacy/test_secagg.py",
     ),
     Fault(
+        "the observer of a secure sum sees values without masks",
+        "jfed/privacy/secagg/together.py",
+        "observe(state.number, message)",
+        "observe(state.number, values(state.number))",
+        "tests/privacy/test_secagg.py -k an_observer",
+    ),
+    Fault(
         "an absent client's noise counts",
         "jfed/privacy/discrete.py",
         "jnp.where(client.weight > 0, x + e, 0)",

@@ -54,6 +54,14 @@ def test_masks_cancel_to_the_bit_whoever_drops_out(seed):
     np.testing.assert_array_equal(found.total, VALUES[list(found.reported)].sum(0, dtype=np.uint32))
 
 
+def test_an_observer_sees_the_masked_values_of_the_clients_that_report():
+    seen = {}
+    found = secagg.secure_sum(lambda i: VALUES[i], 12, sizes=SIZES, lost=([], [], [4], []), observe=seen.__setitem__)
+    assert tuple(seen) == found.reported and 4 not in seen
+    assert all(masked.shape == (50,) and np.mean(masked == VALUES[i]) < 0.1 for i, masked in seen.items())
+    np.testing.assert_array_equal(found.total, VALUES[list(seen)].sum(0, dtype=np.uint32))
+
+
 def test_one_survivor_too_few_keeps_the_sum_hidden():
     everyone = secagg.Plan(neighbours=11, threshold=8)  # of 11 neighbours; 8 remain if 3 clients are gone
     assert len(secure_sum([[], [], [0, 1, 2], []], everyone).reported) == 9

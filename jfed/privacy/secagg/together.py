@@ -33,6 +33,7 @@ def secure_sum(
     sizes: Plan | None = None,
     lost: Sequence[Collection[int]] = ((), (), (), ()),
     progress: Callable[[int], None] = lambda done: None,
+    observe: Callable[[int, np.ndarray], None] = lambda client, masked: None,
 ) -> Sum:
     """Sums the clients' integers by the whole protocol, so that the server sees masked values only.
 
@@ -42,6 +43,7 @@ def secure_sum(
       sizes: of the neighbourhoods; by default `plan(clients)`.
       lost: for each round of the protocol, the clients that drop out before they send its message.
       progress: called with 1 whenever a client's masked values have arrived.
+      observe: called with each client's number and its masked values, [D] uint32, as the server receives them.
 
     Returns:
       A `Sum` with the total modulo 2^32, the clients in it, and the seconds and bytes of each round of the protocol.
@@ -76,6 +78,7 @@ def secure_sum(
             states[state.number] = state
             total = message.copy() if total is None else np.add(total, message, out=total)
             sent[2] += message.nbytes
+            observe(state.number, message)
             progress(1)
     clock.append(time.perf_counter())
     if total is None:
