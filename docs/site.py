@@ -3,7 +3,7 @@
     python docs/site.py --open   # builds it in site/ and opens it in a browser
     python docs/site.py --fast   # does not run the notebooks
 
-It needs `pip install "jfed[docs]"`.
+The tour is not run: the site shows its page, which has its outputs. It needs `pip install "jfed[docs]"`.
 """
 
 import argparse
@@ -21,10 +21,12 @@ sys.path[:0] = [str(HOUSE), str(HOUSE / "notebooks"), str(DOCS)]
 
 import api  # noqa: E402
 import make  # noqa: E402
+import notebook_pages  # noqa: E402
 from sphinx.cmd.build import build_main  # noqa: E402
 
 INDEX = (DOCS / "README.md").read_text(encoding="utf-8")
-TOUR = re.findall(r"^\| \[.*?\]\(\.\./notebooks/(\w+)\.ipynb\)", INDEX, re.M)
+LISTED = re.findall(r"^\| \[.*?\]\(\.\./notebooks/(\w+)\.ipynb\)", INDEX, re.M)
+NOTEBOOKS = [name for name in LISTED if name not in notebook_pages.NAMES]
 ON_THE_SITE = {"api": "reference/index", "../CHANGELOG": "changelog"}
 
 
@@ -33,7 +35,7 @@ def write_sources(folder: Path) -> None:
     shutil.copytree(DOCS, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.py", "api.md", "__pycache__"))
     shutil.copy(DOCS / "conf.py", folder)
     (folder / "notebooks").mkdir()
-    for name in TOUR:
+    for name in NOTEBOOKS:
         text = make.notebook(HOUSE / "notebooks" / f"{name}.py")
         (folder / "notebooks" / f"{name}.ipynb").write_text(text, encoding="utf-8")
     (folder / "changelog.md").write_text((HOUSE / "CHANGELOG.md").read_text(encoding="utf-8"), encoding="utf-8")
@@ -57,11 +59,12 @@ def write_sources(folder: Path) -> None:
 
 def navigation() -> dict[str, list[str]]:
     """The parts of the site with their pages, as the manual's index and that of the results list them."""
-    parts = {}
+    parts = {"The tour": notebook_pages.NAMES}
+    listed_apart = {"results/README", *notebook_pages.NAMES}
     for caption, text in re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", INDEX, re.M | re.S):
         pages = re.findall(r"^\| \[.*?\]\(([\w./]+)\.md\)", text, re.M)
-        parts[caption] = [ON_THE_SITE.get(page, page) for page in pages if page != "results/README"]
-        parts[caption] += [f"notebooks/{name}" for name in TOUR if f"/{name}.ipynb" in text]
+        parts[caption] = [ON_THE_SITE.get(page, page) for page in pages if page not in listed_apart]
+        parts[caption] += [f"notebooks/{name}" for name in NOTEBOOKS if f"/{name}.ipynb" in text]
     results = re.findall(r"\]\((\w+)\.md\) \|$", (DOCS / "results" / "README.md").read_text(encoding="utf-8"), re.M)
     return parts | {"Results": ["results/README", *(f"results/{name}" for name in results), "experiments"]}
 
@@ -82,8 +85,17 @@ def without_strays(page: Path, folder: Path) -> str:
         return link[0] if known else link[1]
 
     text = page.read_text(encoding="utf-8").replace("](docs/", "](").replace("](api.md)", "](reference/index.md)")
+    for name in notebook_pages.NAMES:
+        text = re.sub(rf"\]\((\.\./)?notebooks/{name}\.ipynb\)", f"]({name}.md)", text)
+    if page.stem in notebook_pages.NAMES:
+        text = re.sub(r"\]\(\.\./experiments/(\w+)\.py\)", _in_the_gallery, text)
     text = text.replace("](../notebooks/", "](notebooks/").replace("](../CHANGELOG.md)", "](changelog.md)")
     return re.sub(r"(?<!!)\[([^\[\]]*)\]\(([^()\s]*)\)", one, text)
+
+
+def _in_the_gallery(link: re.Match) -> str:
+    """The end of a link to a script, as one to its section of the gallery."""
+    return f"](experiments.md#{link[1]})" if (HOUSE / "experiments" / f"{link[1]}.py").exists() else link[0]
 
 
 def toctree(caption: str, pages: list[str], *, shown: bool = False) -> str:

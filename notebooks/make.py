@@ -2,6 +2,7 @@
 
     python notebooks/make.py                   # after a text has changed
     python notebooks/make.py --check           # whether that was forgotten
+    python notebooks/make.py --run tour        # runs the tour, and writes it with its outputs as docs/tour.md
     python notebooks/make.py --repository URL  # fills in the address, and adds badges for Colab
 
 It needs `pip install "jfed[docs]"`.
@@ -10,13 +11,20 @@ It needs `pip install "jfed[docs]"`.
 import argparse
 import re
 import sys
+import tempfile
 from pathlib import Path
 
 import jupytext
+import nbclient
 import nbformat
 
 HERE = Path(__file__).parent
-INDEX = HERE.parent / "docs" / "README.md"
+DOCS = HERE.parent / "docs"
+sys.path.insert(0, str(DOCS))
+
+import notebook_pages  # noqa: E402
+
+INDEX = DOCS / "README.md"
 ADDRESS = re.compile(r'^URL = "(.*)"', re.M)  # in the cell that installs jfed
 ROW = re.compile(r"^(\| \[[^]]+\]\(\.\./notebooks/(\w+)\.ipynb\)).*?(?= \|)", re.M)  # the first column in the index
 GITHUB = "https://github.com/"
@@ -52,10 +60,21 @@ def notebook(path: Path) -> str:
     return nbformat.writes(made) + "\n"
 
 
+def run(path: Path) -> None:
+    """Runs a text in a fresh kernel, and writes its page and its figures."""
+    made = nbformat.reads(notebook(path), as_version=4)
+    with tempfile.TemporaryDirectory() as folder:
+        nbclient.execute(made, cwd=folder, timeout=None)
+    outputs = {cell.source: cell.outputs for cell in made.cells if cell.cell_type == "code"}
+    notebook_pages.write(path, outputs, DOCS)
+
+
 def main() -> None:
     """Writes the notebooks, or checks them."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a notebook is out of date")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true", help="write nothing; fail if a notebook or page is out of date")
+    mode.add_argument("--run", choices=notebook_pages.NAMES, help="run this notebook, and write its page with outputs")
     parser.add_argument("--repository", metavar="URL", help="the address on GitHub, for the texts and the manual")
     options = parser.parse_args()
     texts = sorted(path for path in HERE.glob("*.py") if path.name != "make.py")
@@ -65,15 +84,20 @@ def main() -> None:
             sys.exit(f"error: {options.repository} is no address such as https://github.com/NAME/jfed")
         for path in [*texts, INDEX]:
             path.write_text(with_address(path.read_text(encoding="utf-8"), address), encoding="utf-8")
-    old = []
-    for path in texts:
-        made, target = notebook(path), path.with_suffix(".ipynb")
-        if not target.exists() or target.read_text(encoding="utf-8") != made:
-            old.append(target.name)
-            if not options.check:
-                target.write_text(made, encoding="utf-8")
+    if options.run:
+        run(HERE / f"{options.run}.py")
+    files: dict[Path, str] = {path.with_suffix(".ipynb"): notebook(path) for path in texts}
+    pages = {name: notebook_pages.updated(HERE / f"{name}.py", DOCS) for name in notebook_pages.NAMES}
+    files |= {DOCS / f"{name}.md": page for name, page in pages.items() if page is not None}
+    old = [path for path, made in files.items() if not path.exists() or path.read_text(encoding="utf-8") != made]
+    if not options.check:
+        for path in old:
+            path.write_text(files[path], encoding="utf-8")
+    for name, page in pages.items():
+        if page is None:
+            sys.exit(f"error: docs/{name}.md has other code than {name}.py; run python notebooks/make.py --run {name}")
     if options.check and old:
-        sys.exit(f"error: {', '.join(old)} differ from their texts; run python notebooks/make.py")
+        sys.exit(f"error: {', '.join(path.name for path in old)} differ from their texts; run python notebooks/make.py")
     print(f"{len(texts)} notebooks, {len(old)} {'out of date' if options.check else 'written'}")
 
 

@@ -129,9 +129,9 @@ def test_the_further_methods_of_the_guide_train_on_accelerators(machine, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", manual.REHEARSED)
-@pytest.mark.parametrize("name", sorted({path.stem for path in (HOUSE / "notebooks").glob("*.py")} - {"make"}))
+@pytest.mark.parametrize("name", sorted({path.stem for path in (HOUSE / "notebooks").glob("*.py")} - {"make", "tour"}))
 def test_a_notebook_runs_on_accelerators(name, machine, tmp_path):
-    """The website runs them on a CPU."""
+    """The website runs them on a CPU, and test_tour.py runs the tour."""
     code = (HOUSE / "notebooks" / f"{name}.py").read_text(encoding="utf-8")
     if "import torch" in code:
         pytest.importorskip("torch")
