@@ -74,12 +74,12 @@ def inputs(script: ast.Module) -> str:
     (config,) = (node for node in script.body if isinstance(node, ast.ClassDef) and node.name == "Config")
     takes_data = "experiment.DataOptions" in map(ast.unparse, config.bases)
     fields = {ast.unparse(node.target): node for node in config.body if isinstance(node, ast.AnnAssign)}
-    flags = ["`--data`"] if takes_data else []
+    flags = ["`--data`"] if takes_data or "data" in fields else []
     if "model" in fields:
         annotation = fields["model"].annotation
         if isinstance(annotation, ast.Subscript):  # a Literal
             flags.append(f"`--model` ({', '.join(ast.literal_eval(annotation.slice))})")
-        elif takes_data and "models.pretrained(" not in ast.unparse(script):
+        elif flags and "models.pretrained(" not in ast.unparse(script):
             flags.append("`--model`")
         else:
             flags.append("`--model` (pretrained)")
