@@ -43,8 +43,9 @@ jfed quickstart --smoke --data patients.csv --label outcome --model mlp:32 --num
 All take `--seeds`, `--out`, `--resume`, `--config FILE`, and `--smoke` for a short trial. Where the number of clients,
 workers, peers or devices is an option, `--num-clients` sets it. The last column shows which scripts take these two:
 
-- `--data` takes data for classification as `jfed compare` does: a name, a folder of images, a table with `--label` and
-  `--client`, or `mine.py:examples`. Learning rates and targets stay those for the script's own data.
+- `--data` takes data for classification as `jfed compare` does: a name, a folder of images, a table with `--label`, or
+  `mine.py:examples`. Scripts that keep given clients also take `--client`.
+  Learning rates and targets stay those for the script's own data.
 - `--model` takes a name such as `lenet5` or `mlp:64`, or `net.py:Net`, unless brackets say what else it takes.
 
 Times are for two CPU cores, unless they say otherwise. The docstrings of some scripts name flags for a shorter run.

@@ -44,7 +44,7 @@ SMOKE = {"seeds": 1, "clients": 10, "flipped": 2, "rounds": 2}
 GRADIENT, LEFT_OUT = "one gradient", "leave one out"
 
 
-def population_of(config: Config, dataset: experiment.Dataset, key: jax.Array) -> core.Population:
+def population_of(config: Config, dataset: experiment.ClassificationData, key: jax.Array) -> core.Population:
     """Clients with label skew, the first of which have wrong labels."""
     train = dataset.train
     owner = data.partition.dirichlet(key, train["y"], num_clients=config.clients, alpha=1.0)
@@ -75,7 +75,7 @@ def timed(function: Callable[[], Any]) -> tuple[np.ndarray, float]:
     return np.asarray(function()), time.perf_counter() - began
 
 
-def of_seed(config: Config, dataset: experiment.Dataset, model: models.Model, seed: int) -> dict[str, Any]:
+def of_seed(config: Config, dataset: experiment.ClassificationData, model: models.Model, seed: int) -> dict[str, Any]:
     """Values the clients in both ways, and trains without the least valuable ones."""
     validation, test = ({name: x[half::2] for name, x in dataset.test.items()} for half in (0, 1))
     partition_key, key = jax.random.split(jax.random.key(seed))

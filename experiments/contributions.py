@@ -66,7 +66,9 @@ def main(config: Config) -> None:
     dataset = config.given_dataset()
     if dataset is None:
         train, test, names = data.heart()
-        dataset = experiment.Dataset("heart", train.examples, test.examples, 2, clients=train, client_names=names)
+        dataset = experiment.ClassificationData(
+            "heart", train.examples, test.examples, 2, clients=train, client_names=names
+        )
     train = config.population(dataset, num_clients=config.num_clients, partition="dirichlet:1")
     hospitals = list(dataset.client_names) or [f"client {i}" for i in range(len(train.size))]
     if not 3 <= len(hospitals) <= 10:

@@ -117,7 +117,7 @@ def main(config: Config) -> None:
     report.finish(whole, summary | {"k": k, "seeds": config.seeds})
 
 
-def found(config: Config, dataset: experiment.Dataset, model: models.Model, way: str) -> dict[str, Any]:
+def found(config: Config, dataset: experiment.ClassificationData, model: models.Model, way: str) -> dict[str, Any]:
     """Costs of one way to average gradients, in theory and in its program, and the accuracy of the model it trains."""
     gradient = jax.eval_shape(model.init, jax.random.key(0))
     k = sum(4 * x.size for x in jax.tree.leaves(gradient))
@@ -168,7 +168,7 @@ def counted(config: Config, way: str, gradient: Any) -> dict[str, Any]:
 
 
 def accuracy(
-    config: Config, dataset: experiment.Dataset, model: models.Model, workers: int, options: dict[str, Any]
+    config: Config, dataset: experiment.ClassificationData, model: models.Model, workers: int, options: dict[str, Any]
 ) -> float:
     """Test accuracy of the model that `workers` train together, mean over seeds."""
     train, test = dataset.train, dataset.test

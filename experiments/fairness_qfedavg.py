@@ -251,7 +251,7 @@ def titled(method: str) -> str:
     return method
 
 
-def clients_of(config: Config) -> tuple[experiment.Dataset, list[dict[str, np.ndarray]]]:
+def clients_of(config: Config) -> tuple[experiment.ClassificationData, list[dict[str, np.ndarray]]]:
     """The data, by default Synthetic(alpha, beta), and the examples of each client."""
     config.refuse_beside("data", "alpha", "beta", "size_sigma")
     dataset = config.given_dataset()
@@ -268,7 +268,7 @@ def clients_of(config: Config) -> tuple[experiment.Dataset, list[dict[str, np.nd
     )
     own = [[data.client(part, i) for part in parts] for i in range(config.num_clients)]
     rows = [{name: np.concatenate([part[name] for part in both]) for name in ("x", "y")} for both in own]
-    return experiment.Dataset("Synthetic", parts[0].examples, parts[1].examples, num_classes=10), rows
+    return experiment.ClassificationData("Synthetic", parts[0].examples, parts[1].examples, num_classes=10), rows
 
 
 def split(task: Task, seed: int) -> tuple[core.Population, core.Population, core.Population]:

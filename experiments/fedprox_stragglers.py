@@ -139,7 +139,7 @@ def main(config: Config) -> None:
     experiment.conclude(result.run, f"Mean of {len(tasks)} data sets", shown, summary)
 
 
-def task_of(config: Config, name: str, dataset: experiment.Dataset | None) -> dict[str, Any]:
+def task_of(config: Config, name: str, dataset: experiment.ClassificationData | None) -> dict[str, Any]:
     """The values of a data set."""
     if dataset is None:
         train, held_out = mnist(config) if name == "mnist" else synthetic(config, name)

@@ -75,7 +75,7 @@ def mnist(config: Config) -> dict[str, Any]:
     return {"train": kept, "test": held, "cohort": 5}
 
 
-def given(config: Config, dataset: experiment.Dataset) -> dict[str, Any]:
+def given(config: Config, dataset: experiment.ClassificationData) -> dict[str, Any]:
     """The clients of `--data`, or else twenty of two classes each; they are split and drawn as MNIST's are."""
     population = config.population(dataset, num_clients=20, partition="classes:2")
     kept, held = data.split(population, 0.75, key=jax.random.key(1))

@@ -201,7 +201,7 @@ def worded(grid: report.Grid, setting: dict[str, float]) -> str:
     return ", ".join(f"{value:g}{'*' * (name in run.at_grid_edge(grid, setting))}" for name, value in setting.items())
 
 
-def real(config: Config, dataset: experiment.Dataset, bound: int | None, buffer: int) -> dict[str, Any]:
+def real(config: Config, dataset: experiment.ClassificationData, bound: int | None, buffer: int) -> dict[str, Any]:
     """Trains with a server in this process and two workers in their own, on CPUs, then simulates their trace."""
     train, test = dataset.train, dataset.test
     model, key = dataset.model(config.model), jax.random.key(0)
@@ -242,7 +242,12 @@ def real(config: Config, dataset: experiment.Dataset, bound: int | None, buffer:
 
 
 def worker_process(
-    address: tuple[str, int], authkey: bytes, worker: int, dataset: experiment.Dataset, name: str, batch_size: int
+    address: tuple[str, int],
+    authkey: bytes,
+    worker: int,
+    dataset: experiment.ClassificationData,
+    name: str,
+    batch_size: int,
 ) -> None:
     """The main function of a worker process."""
     jax.config.update("jax_platforms", "cpu")

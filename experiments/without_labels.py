@@ -71,7 +71,7 @@ def main(config: Config) -> None:
     dataset = config.given_dataset()
     if dataset is None:
         train, test, writers = data.mnist_by_writer(embedded=config.smoke, download=config.download)
-        dataset = experiment.Dataset("MNIST", train, test, num_classes=10, clients=writers)
+        dataset = experiment.ClassificationData("MNIST", train, test, num_classes=10, clients=writers)
     dataset.require_images()
     train, test = dataset.train, dataset.test
     population = config.population(dataset, num_clients=config.num_clients, partition="iid")

@@ -3,6 +3,7 @@
 It imports no library, so that a command can start it before anything else.
 """
 
+import builtins
 import contextlib
 import logging
 import os
@@ -17,7 +18,7 @@ _PATIENCE = 2.0  # seconds of silence, after which the line appears
 _TICK = 0.5  # seconds
 _ERASE = "\r\x1b[K"
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-_DEBUGGERS = ("bdb", "cmd")  # modules that wait at a prompt
+_PROMPTS = ("bdb", "cmd", "getpass")  # modules that wait at a prompt
 
 _words: list[Callable[[], str]] = []  # of the blocks that run; the innermost speaks
 
@@ -92,12 +93,24 @@ def _on_terminal() -> Iterator[None]:
 
     def keep_ticking() -> None:
         while not has_ended.wait(_TICK):
-            if logging.getLogger("jfed").level <= logging.INFO and not _is_debugged(user):
+            if logging.getLogger("jfed").level <= logging.INFO and not (_is_at_prompt(user) or asks.is_set()):
                 with contextlib.suppress(OSError, ValueError, IndexError):  # stderr is closed, or the block has ended
-                    line.tick(_words[-1](), os.get_terminal_size(terminal.fileno()).columns or 80)
+                    if not _is_in_background(terminal):
+                        line.tick(_words[-1](), os.get_terminal_size(terminal.fileno()).columns or 80)
 
-    for stream in streams:  # they stay the same objects, which others hold
-        vars(stream)["write"] = line.watched(stream)
+    def input_fn(*prompt: Any) -> str:
+        """Python's `input` writes its prompt past the streams."""
+        asks.set()
+        line.erase()
+        try:
+            return ask(*prompt)
+        finally:
+            asks.clear()
+
+    ask, asks, writes = builtins.input, threading.Event(), {stream: line.watched(stream) for stream in streams}
+    vars(builtins)["input"] = input_fn
+    for stream, write in writes.items():  # they stay the same objects, which others hold
+        vars(stream)["write"] = write
     thread = threading.Thread(target=keep_ticking, name="jfed shows that it works", daemon=True)
     with contextlib.suppress(RuntimeError):  # no thread can be started
         thread.start()
@@ -107,14 +120,24 @@ def _on_terminal() -> Iterator[None]:
         has_ended.set()
         if thread.is_alive():
             thread.join()
-        for stream in streams:
-            del vars(stream)["write"]
+        if builtins.input is input_fn:
+            vars(builtins)["input"] = ask
+        for stream, write in writes.items():
+            if vars(stream).get("write") is write:  # else another library has put its own in front
+                del vars(stream)["write"]
         with contextlib.suppress(OSError, ValueError):
             line.erase()
 
 
-def _is_debugged(thread: int) -> bool:
+def _is_in_background(terminal: Any) -> bool:
+    try:
+        return os.tcgetpgrp(terminal.fileno()) != os.getpgrp()
+    except OSError:  # it is not the terminal that controls this process
+        return False
+
+
+def _is_at_prompt(thread: int) -> bool:
     frame = sys._current_frames().get(thread)
-    while frame is not None and frame.f_globals.get("__name__") not in _DEBUGGERS:
+    while frame is not None and frame.f_globals.get("__name__") not in _PROMPTS:
         frame = frame.f_back
     return frame is not None

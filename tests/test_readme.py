@@ -289,6 +289,7 @@ def test_no_other_page_has_code_that_is_not_run():
         *("README.md", "one_round.md", "compare.md", "your_model.md", "many_devices.md", "methods.md"),
         *("contributing.md", "privacy.md", "scale_out.md", "nodes.md", "pretrained.md", "slow_links.md"),
         *("accelerators.md", "transforms.md"),
+        "tour.md",  # which runs in test_tour.py
         "own_step.md",  # which runs in parallel/test_own_step.py
         "language_models.md",  # which runs in experiment/test_own_strategies.py
         *("evaluation.md", "settings.md", "optimisation.md", "graphs.md", "files.md"),

@@ -89,6 +89,10 @@ class Options:
         """Whether the command line that `cli` runs gives an option, even with its default value."""
         return name in _COMMAND.get().written
 
+    def _checksums(self) -> dict[str, str]:
+        """Of the files that options name; a resumed run must agree in them too."""
+        return {}
+
 
 def cli(
     main: Callable[[Any], None],
@@ -346,6 +350,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
     if options.resume:
         settings = _stored_options.with_stored_fields(settings, options)
+    settings |= options._checksums()
     new = not out.exists()
     with _processes.in_step("folders"):
         whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))

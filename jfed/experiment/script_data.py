@@ -5,6 +5,7 @@ Notation: E examples, N clients.
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -12,7 +13,7 @@ import numpy as np
 
 from jfed import data, messages, models
 from jfed.core import Population
-from jfed.experiment import registry
+from jfed.experiment import _described, _spelling, registry
 from jfed.experiment._workloads import blueprints
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import contents, held_out, reading
@@ -21,7 +22,7 @@ from jfed.experiment.script import Options
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Dataset:
+class ClassificationData:
     """Examples for classification, as `DataOptions.dataset` returns them.
 
     Attributes:
@@ -80,7 +81,7 @@ class Dataset:
 class DataOptions(Options):
     """Options of an experiment that also runs on other data for classification, as `jfed compare` names them.
 
-    >>> heart = DataOptions(data="heart").dataset("mnist")
+    >>> heart = DataOptions(data="heart").given_dataset()
     >>> heart.num_classes, heart.train["x"].shape, len(heart.clients.size)
     (2, (740, 32), 4)
     """
@@ -94,11 +95,16 @@ class DataOptions(Options):
     download: bool = False
     """Fetch the data set if it is not found."""
 
-    def dataset(self, usual: str) -> Dataset:
-        """Reads the data that `--data` names, or else the data set `usual`."""
-        return self.given_dataset() or _read(usual, {}, download=self.download)
+    def dataset(self, usual: str) -> ClassificationData:
+        """Reads the data that `--data` names, or else the data set `usual`, for a script that makes its own clients."""
+        given = self.given_dataset()
+        if self.client is not None:
+            raise ValueError("--client: this experiment makes its own clients. Leave it out, or use `jfed compare`.")
+        if given is not None and given.clients is not None:
+            messages.note(f"The clients of {given.name} are pooled, since this experiment makes its own.")
+        return given or _read(usual, {}, download=self.download)
 
-    def given_dataset(self) -> Dataset | None:
+    def given_dataset(self) -> ClassificationData | None:
         """Reads the data that `--data` names, if any. Pixels are scaled to [0, 1], and tables are standardised."""
         columns = {name: column for name, column in self.named("label", "client").items() if column is not None}
         for name in columns:
@@ -106,7 +112,7 @@ class DataOptions(Options):
                 raise ValueError(f"--{name}: it names a column of a table. Give a table as --data, or leave it out.")
         return None if self.data is None else _read(self.data, columns, download=self.download)
 
-    def population(self, dataset: Dataset, *, num_clients: int, partition: str, seed: int = 0) -> Population:
+    def population(self, dataset: ClassificationData, *, num_clients: int, partition: str, seed: int = 0) -> Population:
         """Returns the clients that the data have, or else makes some.
 
         Args:
@@ -128,6 +134,19 @@ class DataOptions(Options):
             )
         return dataset.clients
 
+    def _checksums(self) -> dict[str, str]:
+        """Of the data and the file of a model that the options name, so that a run does not resume with others."""
+        checksums, model = {}, getattr(self, "model", None)
+        if self.data is not None:
+            columns = {name: x for name, x in self.named("label", "client").items() if x is not None}
+            with messages.unheard():
+                whole = reading.read(self.data, None, columns | {"download": self.download})
+            checksums["examples in --data"] = str(_described.described([whole.train, whole.test]))
+        file = Path(_spelling.name_of(model).file) if isinstance(model, str) and _spelling.is_own(model) else None
+        if file is not None and file.is_file():
+            checksums["file of --model"] = _described.checksum(file.read_text(encoding="utf-8", errors="replace"))
+        return checksums
+
     def refuse_beside(self, option: str, *replaced: str) -> None:
         """Raises a `ValueError` if `option` has a value, and the command line gives an option that it replaces."""
         for name in replaced:
@@ -135,7 +154,7 @@ class DataOptions(Options):
                 raise ValueError(f"--{name.replace('_', '-')}: it has no use with --{option}. Leave one of them out.")
 
 
-def _read(source: str, columns: dict[str, str], *, download: bool) -> Dataset:
+def _read(source: str, columns: dict[str, str], *, download: bool) -> ClassificationData:
     whole = reading.read(source, None, columns | {"download": download})
     _check_classes(source, whole)
     if whole.test is None:
@@ -152,7 +171,7 @@ def _read(source: str, columns: dict[str, str], *, download: bool) -> Dataset:
     clients = None
     if isinstance(whole.train, Population):
         clients = whole.train._replace(examples=jax.device_put(train))
-    return Dataset(whole.name, train, test, num_classes, clients, whole.clients)
+    return ClassificationData(whole.name, train, test, num_classes, clients, whole.clients)
 
 
 def _check_classes(source: str, whole: Data) -> None:

@@ -13,12 +13,16 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+import yaml
 
 from jfed import _display
 from jfed._storage import _files
 from jfed._terminal import decimals_for, escape_controls, grid
 from jfed.report import _captions
 from jfed.report._latex import latex
+
+for _dumper in (yaml.SafeDumper, yaml.Dumper):  # PyYAML goes by the exact class, and programs save tables as any `str`
+    _dumper.add_representer(_display.Text, lambda dumper, text: dumper.represent_str(str(text)))
 
 _STYLES = {".txt": "text", ".md": "markdown", ".tex": "latex", ".csv": "csv"}
 _DIGITS = 4  # of a mean, at most, that make its column wider

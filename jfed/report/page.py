@@ -335,7 +335,7 @@ def _plots(folders: Sequence[Folder]) -> str:
     figures, left_out, room = [], [], _PLOTS
     for path, caption in captions.items():
         if "_over_bits_" in path.name and path.with_name(path.name.replace("_over_bits_", "_over_bytes_")) in captions:
-            continue  # a copy under its earlier name
+            continue  # the same curves in another unit
         if path.stat().st_size > room:
             left_out.append(caption)
             continue

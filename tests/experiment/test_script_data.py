@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from jfed import data, models
+from jfed import data, experiment, models
 from jfed.experiment import DataOptions
 
 NET = """
@@ -39,7 +39,9 @@ def test_without_the_option_the_data_and_a_named_model_are_those_of_the_kit():
 
 def test_a_table_is_standardised_by_its_training_rows_and_keeps_its_clients(table):
     options = DataOptions(data=table, label="kind", client="site")
-    dataset = options.dataset("mnist")
+    with pytest.raises(ValueError, match="makes its own clients"):
+        options.dataset("mnist")
+    dataset = options.given_dataset()
     assert (dataset.num_classes, list(dataset.client_names)) == (3, ["site 0", "site 1"])
     np.testing.assert_allclose([dataset.train["x"].mean(0), dataset.train["x"].std(0) - 1], 0, atol=1e-5)
     income = np.concatenate([dataset.train["x"][:, 0], dataset.test["x"][:, 0]])
@@ -68,6 +70,15 @@ def test_a_model_of_a_file_gets_the_sizes_of_the_data_or_is_refused_in_one_line(
         heart.model(f"{tmp_path}/net.py:for_digits")
     with pytest.raises(ValueError, match=r"has the shape \(5,\), not \(2,\)"):
         heart.model(f"{tmp_path}/net.py:five_outputs")
+
+
+def test_a_run_does_not_resume_after_its_table_has_changed(table, tmp_path):
+    options = DataOptions(data=table, label="kind", out=tmp_path / "run", resume=True)
+    for _ in range(2):
+        experiment.over_seeds("script", options, lambda run, key: {"accuracy": 1.0})
+    (tmp_path / "rows.csv").write_text((tmp_path / "rows.csv").read_text().replace("1007,", "1008,"))
+    with pytest.raises(ValueError, match="examples in --data"):
+        experiment.over_seeds("script", options, lambda run, key: {"accuracy": 1.0})
 
 
 def test_unfit_data_and_columns_without_a_table_are_refused(table):

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from helpers.comparison_folders import seed, write
 from matplotlib.figure import Figure
 
@@ -21,6 +22,7 @@ def result(tmp_path):
 def test_a_table_is_a_str_whose_html_has_no_markup_of_the_user(result):
     table = result.table()
     assert isinstance(table, str) and table == repr(result) and type(pickle.loads(pickle.dumps(table))) is str
+    assert yaml.safe_load(yaml.safe_dump(table)) == yaml.safe_load(yaml.dump(table)) == table
     assert "&lt;b&gt;a&lt;/b&gt;" in table._repr_html_() and "<script>" not in table._repr_html_()
 
 

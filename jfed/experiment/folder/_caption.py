@@ -5,6 +5,7 @@ calls. Where the facts of cells differ, the caption says whose they are.
 """
 
 import dataclasses
+import functools
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -68,7 +69,9 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Uplink: {uplink}.][ Downlink: {downlink}.][ Compressor: {compressor}.]",
     "[Hyperparameters: {hyperparameters}.]",
     "[User-level differential privacy with {privacy}.]",
-    "[Differential privacy: {guarantee}.][ Mechanism: {mechanism}.][ The guarantee does not cover {uncovered}.]",
+    "[Differential privacy: {guarantee}.]",
+    "[Mechanism: {mechanism}.]",
+    "[The guarantee does not cover {uncovered}.]",
     "[Clients add the noise of {noise}.][ The column epsilon is for δ = {delta}.]",
     "[The lower bound on ε holds with 95 % confidence, from {audit}.]",
     "[The server inverts one update of {inverted}.]",
@@ -89,12 +92,12 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
 _RANKS = {  # of facts, for `report/_captions`; all others are OF_TRAINING
     name: rank
     for rank, names_of_facts in {
-        _captions.FIRST: "hyperparameters",
+        _captions.FIRST: "hyperparameters privacy guarantee",
         _captions.OF_METHODS: "accepted grid",
         _captions.OF_SETTING: "protocol data graph model problem online rounds partition uplink downlink compressor "
-        "privacy guarantee attack aggregator",
+        "attack aggregator",
         _captions.DETAIL: "note words tokens weights standardised precision remat attack_values bulyan tested test "
-        "definitions costs validation tuned validated every",
+        "mechanism uncovered definitions costs validation tuned validated every",
     }.items()
     for name in names_of_facts.split()
 }
@@ -189,9 +192,10 @@ def sentences(
     labels = (words or Words()).of_cells(list(map(key_of, plans)))
     plans = [plan._replace(method=m, setting=s) for plan, (m, s) in zip(plans, labels, strict=True)]
     data_sets = {plan.facts.get("data_set") for plan in plans}  # cells of earlier releases do not say it
-    known = _with_cohorts(
-        [plan._replace(facts=_in_words(plan.facts, metric, data_sets)) for plan in plans if plan.facts]
-    )
+    models = {plan.facts.get("model", "").rpartition(", ")[0] for plan in plans}
+    has_namesakes = len({_words.of("model", name) for name in models}) < len(models)  # such as a.py:net and b.py:net
+    in_words = functools.partial(_in_words, metric=metric, data_sets=data_sets, keeps_model=has_namesakes)
+    known = _with_cohorts([plan._replace(facts=in_words(plan.facts)) for plan in plans if plan.facts])
     known = _without_clients(known)
     seeds = each([(plan, str(plan.seeds)) for plan in plans], plans)
     found = [("One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds.", _captions.FIRST)]
@@ -235,12 +239,12 @@ def _singular(found: re.Match) -> str:
     return f"{'One' if not before or before.endswith('. ') else 'one'} {found[1]}"
 
 
-def _in_words(stored: Facts, metric: str, data_sets: set[str | None]) -> Facts:
+def _in_words(stored: Facts, *, metric: str, data_sets: set[str | None], keeps_model: bool) -> Facts:
     """The facts with words for names. The index keeps the names, so that cells of earlier calls still agree."""
     shown = {name: _words.of(name, text) for name, text in stored.items() if name not in _IN_CLAUSES}
     for name in stored.keys() & {"data", "model"}:
         named, comma, size = stored[name].rpartition(", ")
-        if name == "model" or named in data_sets:
+        if (name == "model" and not keeps_model) or (name == "data" and named in data_sets):
             shown[name] = _words.of(name, named) + comma + size
     if "partition" in stored:
         rule, comma, rest = re.sub(r"^(.*?) \((.*)\)$", r"\2, \1", stored["partition"]).partition(", ")
@@ -382,6 +386,7 @@ def _of_users_function(cell: Cell, values: Mapping[str, Any]) -> dict[str, Any]:
     left_out = {*OPTIONS, *cell.tune, *cell.grid, *cell.workload.by_name()}
     own = {name: values.get(name, parameter.default) for name, parameter in _by_name.named(cell.method).items()}
     own = {name: x for name, x in own.items() if name not in left_out and witness.reads(cell.method, name)}
+    own = {name: x for name, x in own.items() if name in values or not isinstance(x, str)}  # a default may be a secret
     return {
         name: x for name, x in own.items() if not isinstance(x, str) or (0 < len(x) <= _LONGEST_VALUE and "; " not in x)
     }

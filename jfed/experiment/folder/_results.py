@@ -115,10 +115,12 @@ def _draw_over_traffic(result: report.Comparison, name: str, columns: Sequence[s
         if len(ends) < len(result.cells):
             continue
         drawn.append(f"{name}_over_{cost}")
+        is_wide = 0 < 30 * min(ends) < max(ends)
         for ending in ("png", "pdf"):
-            path = result.figure(result.folder / f"{drawn[-1]}.{ending}", x=cost, log_x=0 < 30 * min(ends) < max(ends))
-            if cost.startswith("bytes_"):  # papers may include it by the name that earlier releases gave it
-                _files.write(result.folder / f"{name}_over_{cost.replace('bytes', 'bits')}.{ending}", path.read_bytes())
+            path = result.figure(result.folder / f"{drawn[-1]}.{ending}", x=cost, log_x=is_wide)
+            if cost.startswith("bytes_"):  # papers include the figure over bits that earlier releases drew
+                bits = cost.replace("bytes", "bits")
+                result.figure(result.folder / f"{name}_over_{bits}.{ending}", x=bits, log_x=is_wide)
         print(f"over {_columns.label_of(result, cost)[0]}: {path}")
     return drawn
 
