@@ -133,7 +133,7 @@ def test_a_missing_file_is_named():
 def test_other_kinds_are_joined_alike():
     augment = registry.augment("mine.py:plus:by=2+flip+dir/other.py:plus")
     assert (augment(jax.random.key(0), jnp.zeros((1, 2, 2, 1))) == 3).all()
-    assert _words.of("uplink", "mine.py:ours+ef") == "mine.py:ours + error feedback"
+    assert _words.of("uplink", "mine.py:ours+ef") == "ours + error feedback"
     trace(aggregator="bucketing+mine.py:rule", shift="noise:0.1+mine.py:same")
     trace("mine.py:method:uplink=dir/other.py:ours")
 

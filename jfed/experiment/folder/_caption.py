@@ -372,7 +372,12 @@ def _hyperparameters(cell: Cell, values: Mapping[str, Any]) -> str:
     taken = _by_name.named(cell.method).keys() | (stages & cell.declared.usual.keys())
     if of_server := SERVER.reads(cell):
         taken |= {"server", *of_server}
-    own = {name: x for name, x in values.items() if name in taken - said} if _by_name.is_declared(cell.method) else {}
+    own = {}
+    if _by_name.is_declared(cell.method):
+        own = {name: x for name, x in values.items() if name in taken - said}
+        defaults = {name: parameter.default for name, parameter in _by_name.named(cell.method).items()}
+        left_out = {*said, *values, *cell.tune, *cell.grid}
+        own |= {name: x for name, x in defaults.items() if type(x) in (int, float) and name not in left_out}
     own |= {name: x for name, x in _of_users_function(cell, values).items() if name not in said}
     own |= {_by_name.spelled(cell.method, name): x for name, x in getattr(cell.method, "keywords", {}).items()}
     plain = {name: x for name, x in own.items() if isinstance(x, str | int | float)}

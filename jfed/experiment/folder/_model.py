@@ -12,6 +12,7 @@ import jax
 from jfed import _torch, messages
 from jfed._jax import unread
 from jfed._jax.equality.digest import digest
+from jfed._programs import _fixed
 from jfed.core import Tree
 from jfed.experiment import _described
 from jfed.experiment.cell import Cell
@@ -29,7 +30,11 @@ def is_users(cell: Cell) -> bool:
 
 def program(cell: Cell, examples: Tree) -> str:
     """A checksum of the initial model, the gradient of the loss, and the metrics; "" if these cannot be traced."""
+    question = "program", id(cell.workload.loss), id(cell.values["metrics"]), _fixed.kinds(examples)
+    return _fixed.once(cell.model, question, lambda: _program(cell, examples))
 
+
+def _program(cell: Cell, examples: Tree) -> str:
     def computed(key: jax.Array, batch: Tree) -> Tree:
         params = cell.model.init(key)
         losses, backward = jax.vjp(lambda params: jax.tree.leaves(cell.workload.loss(params, batch, key))[0], params)
