@@ -350,7 +350,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
     if options.resume:
         settings = _stored_options.with_stored_fields(settings, options)
-    settings |= options._checksums()
+    settings |= options._checksums() if isinstance(options, Options) else {}  # any dataclass with its fields serves
     new = not out.exists()
     with _processes.in_step("folders"):
         whole = report.open_run(out, settings, resume=options.resume, **_tracked(options))

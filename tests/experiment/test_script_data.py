@@ -1,5 +1,7 @@
 """`--data` and `--model` of scripts give the examples and models of `compare`, or one line that says why not."""
 
+import dataclasses
+
 import jax
 import numpy as np
 import pytest
@@ -89,3 +91,8 @@ def test_unfit_data_and_columns_without_a_table_are_refused(table):
     for source in (None, "heart"):
         with pytest.raises(ValueError, match="--client: it names a column of a table"):
             DataOptions(data=source, client="site").dataset("heart")
+
+
+def test_a_dataclass_of_ones_own_still_serves_as_the_options(tmp_path):
+    own = dataclasses.make_dataclass("Own", ["out", "resume", "seeds"])(tmp_path / "run", False, 1)
+    assert experiment.over_seeds("script", own, lambda run, key: {"accuracy": 1.0})[1]["accuracy"] == 1
