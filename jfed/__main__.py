@@ -14,7 +14,7 @@ from pathlib import Path
 
 import jfed
 from jfed import _machine, _status_line, _stopwatch, experiments
-from jfed.experiment import _flags, _help
+from jfed.experiment import _help
 
 _COMMANDS = {
     "check": "command:check",
@@ -82,7 +82,7 @@ def main(arguments: list[str] | None = None) -> int:
         print(f"jfed {jfed.__version__}")
         return 0
     if name == "compare":
-        _end_with_help(options)
+        _help.end_if_asked(options)
     if name in _COMMANDS:
         is_long = name == "compare"
         atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
@@ -103,17 +103,6 @@ def main(arguments: list[str] | None = None) -> int:
     with _status_line.ticking():
         runpy.run_path(str(scripts[name]), run_name="__main__")
     return 0
-
-
-def _end_with_help(options: list[str]) -> None:
-    """Prints the help of `compare` and exits, if its options ask for it. This imports no JAX."""
-    for flag in _flags.flags(options):
-        if flag.words[0].partition("=")[0] in ("-h", "--help"):
-            try:
-                print(_help.text(flag.values))
-            except ValueError as error:
-                sys.exit(f"error: {error}")
-            sys.exit(0)
 
 
 def _scripts() -> dict[str, Path]:

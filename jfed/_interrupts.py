@@ -15,7 +15,7 @@ class _Line(str):
 
 
 class _Hook:
-    """Python's hook for errors that nobody catches; it leaves all others to the earlier hook."""
+    """Python's hook for uncaught errors; it leaves all others to the earlier hook."""
 
     def __init__(self, earlier: Callable[..., Any]):
         self._earlier = earlier

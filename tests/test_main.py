@@ -67,3 +67,11 @@ def test_help_imports_no_library(line):
     modules = {row.rpartition("|")[2].strip() for row in done.stderr.splitlines()}
     assert "jfed compare" in done.stdout and "jfed" in modules
     assert not modules & {"jax", "numpy", "optax", "tyro", "rich"}
+
+
+def test_the_function_of_the_command_compare_prints_the_same_help(capsys):
+    from jfed.experiment import command
+
+    with pytest.raises(SystemExit, match="^0$"):
+        command.compare(["--help", "privacy"])
+    assert capsys.readouterr().out.startswith("Differential privacy")

@@ -1,11 +1,12 @@
 """What `jfed compare --help` prints: one screen first, and all other options by topic."""
 
 import difflib
+import sys
 import textwrap
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jfed.experiment import options
+from jfed.experiment import _flags, options
 
 
 class Topic(NamedTuple):
@@ -152,3 +153,14 @@ def _with_word(word: str) -> str:
     close = difflib.get_close_matches(word, [*TOPICS, *options.OPTIONS], n=1)
     hint = f"Do you mean {close[0]}?" if close else f"The topics are {', '.join(TOPICS)}."
     raise ValueError(f"--help {word}: no topic and no option has this word. {hint}")
+
+
+def end_if_asked(arguments: Sequence[str]) -> None:
+    """Prints the help of `compare` and exits, if its command line asks for it. This imports no JAX."""
+    for flag in _flags.flags(arguments):
+        if flag.words[0].partition("=")[0] in ("-h", "--help"):
+            try:
+                print(text(flag.values))
+            except ValueError as error:
+                sys.exit(f"error: {error}")
+            sys.exit(0)

@@ -12,7 +12,7 @@ import tyro
 
 from jfed import _stopwatch, _validate, messages
 from jfed._storage import _files
-from jfed.experiment import _by_name, _experiments, _joining, _listing, _parser, registry, script
+from jfed.experiment import _by_name, _experiments, _help, _joining, _listing, _parser, registry, script
 from jfed.experiment._by_name import Values
 from jfed.experiment.comparing import compare as run_comparison
 from jfed.experiment.folder import _code, _config, _folder, _repeat, _repetition, _results
@@ -98,6 +98,7 @@ class Report:
 
 def compare(arguments: Sequence[str]) -> None:
     """Runs the comparison that a command line asks for; the last line that it prints is the path of the figure."""
+    _help.end_if_asked(arguments)
     own = {field.name for field in dataclasses.fields(Compare)} | {"help"}
     flags = _parser.flags(arguments)
     command = _parser.parsed(Compare, _parser.words(flag for flag in flags if flag.name in own), "jfed compare")
