@@ -44,7 +44,8 @@ All take `--seeds`, `--out`, `--resume`, `--config FILE`, and `--smoke` for a sh
 workers, peers or devices is an option, `--num-clients` sets it. The last column shows which scripts take these two:
 
 - `--data` takes data for classification as `jfed compare` does: a name, a folder of images, a table with `--label`, or
-  `mine.py:examples`. Scripts that keep given clients also take `--client`.
+  `mine.py:examples`. Scripts that keep given clients also take `--client`, and those of two parties
+  `--parties bank=age,income shop`.
   Learning rates and targets stay those for the script's own data.
 - `--model` takes a name such as `lenet5` or `mlp:64`, or `net.py:Net`, unless brackets say what else it takes.
 
@@ -73,7 +74,7 @@ def duration(docstring: str) -> str:
 def inputs(script: ast.Module) -> str:
     """Which of `--data` and `--model` a script's `Config` has; a `--model` of its own kind shows its values."""
     (config,) = (node for node in script.body if isinstance(node, ast.ClassDef) and node.name == "Config")
-    takes_data = "experiment.DataOptions" in map(ast.unparse, config.bases)
+    takes_data = ast.unparse(config.bases[0]) in ("experiment.DataOptions", "experiment.PartyOptions")
     fields = {ast.unparse(node.target): node for node in config.body if isinstance(node, ast.AnnAssign)}
     flags = ["`--data`"] if takes_data or "data" in fields else []
     if "model" in fields:

@@ -28,7 +28,7 @@ from jfed import algorithms, data, experiment, models, report
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -39,6 +39,7 @@ class Config(experiment.Options):
     rounds: int | None = None  # by default 200 for images and 60 for text
     coarse: int = 1  # 2 tries every second learning rate of each grid, and so on
     tau: tuple[float, ...] = (1e-4, 1e-3, 1e-2)  # adaptivity; the task `skewed` tries all, others the middle one
+    model: str = "logistic_regression"  # of the two image tasks: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"tasks": ("skewed",), "num_clients": 50, "rounds": 10, "coarse": 4, "tau": (1e-3,)}
@@ -71,6 +72,8 @@ TEXT_RATES = {
 
 def main(config: Config) -> None:
     """Sweeps every method on every task, then shows the best settings and how much the learning rates matter."""
+    if config.tasks == ("shakespeare",) and (config.data is not None or config.is_on_command_line("model")):
+        raise ValueError("--data and --model are for the tasks skewed and even. Add one of these to --tasks.")
     tasks = {name: shakespeare(config) if name == "shakespeare" else images(config, name) for name in config.tasks}
     # With a server rate of 1, this is FedAvg as in its paper.
     fedavg = lambda work, server_rate, **options: algorithms.federated(work, server=optax.sgd(server_rate), **options)  # noqa: E731
@@ -116,14 +119,16 @@ def main(config: Config) -> None:
 
 
 def images(config: Config, name: str) -> dict[str, Any]:
-    """Logistic regression on the images that come with jfed, with labels skewed over clients or IID."""
-    train, test = data.fashion_small()
+    """By default logistic regression on the images that come with jfed, with labels skewed over clients or IID."""
+    dataset = config.dataset("fashion_small")
+    train = dataset.train
     key, labels = jax.random.key(0), train["y"]
     if name == "skewed":
         owner = data.partition.dirichlet(key, labels, num_clients=config.num_clients, alpha=config.alpha)
     else:
         owner = data.partition.iid(key, len(labels), num_clients=config.num_clients)
-    task = {"model": "logistic_regression", "train": data.by_owner(train, owner, num_classes=10), "test": test}
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
+    task = {"model": config.model, "train": population, "test": dataset.test}
     target = 0.8 if name == "skewed" else 0.82
     return task | {"batch_size": 20, "rounds": config.rounds or 200, "every": 5, "target": target}
 

@@ -24,7 +24,7 @@ from jfed import core, data, experiment, local, models, plot, privacy, report, r
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -35,7 +35,7 @@ class Config(experiment.Options):
     hidden: int = 32
     epochs: int = 2  # over a client's images, a round
     learning_rate: float = 0.3  # of the clients
-    download: bool = False  # fetch Fashion-MNIST if it is not found
+    model: str | None = None  # a name as in `jfed compare`, or net.py:Net; by default one layer of `hidden` units
 
 
 SMOKE = {"num_clients": 400, "rate": 0.2, "rounds": 3, "epsilons": (0.3,), "epochs": 1}
@@ -44,11 +44,13 @@ NO_NOISE, PLAIN = "clipped, no noise", "FedAvg"
 
 def main(config: Config) -> None:
     """Trains for each epsilon, then shows a table and a plot of accuracy against epsilon."""
-    train, test = data.fashion_small() if config.smoke else data.fashion_mnist(download=config.download)
+    config.refuse_beside("model", "hidden")
+    dataset = config.dataset("fashion_small" if config.smoke else "fashion_mnist")
+    train, test = dataset.train, dataset.test
     expected, delta = config.rate * config.num_clients, config.num_clients**-1.1
     capacity = min(config.num_clients, math.ceil(expected + 5 * math.sqrt(expected)))
     owner = data.partition.iid(jax.random.key(0), len(train["y"]), num_clients=config.num_clients)
-    model = models.mlp(784, config.hidden, 10)
+    model = dataset.model(config.model or f"mlp:{config.hidden}")
     work = local.sgd(models.cross_entropy(model), optax.sgd(config.learning_rate), batch_size=10, epochs=config.epochs)
     sampler = sampling.equally_weighted(sampling.poisson(config.rate, capacity=capacity, steps=work.steps))
     given: dict[str, Any] = {"rounds": config.rounds, "delta": delta, "rate": sampler, "clients": config.num_clients}
@@ -68,7 +70,7 @@ def main(config: Config) -> None:
         config,
         {name: {"method": "fedavg", "summed_as": summed} for name, summed in sums.items()} | {PLAIN: "fedavg"},
         model,
-        data.by_owner(train, owner, num_classes=10),
+        data.by_owner(train, owner, num_classes=dataset.num_classes),
         test,
         rounds=config.rounds,
         every=config.rounds,

@@ -24,7 +24,7 @@ from jfed import core, data, experiment, local, models, plot, report, vertical
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.PartyOptions):
     """Settings."""
 
     seeds: int = 3
@@ -34,6 +34,7 @@ class Config(experiment.Options):
     learning_rate: float = 0.001  # of Adam
     gamma: float = 0.0  # weight of the alignment of representations
     rows: int | None = None  # training rows; by default all
+    model: str = "mlp:64"  # of each party: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"seeds": 1, "common": (100,), "steps": 20, "rows": 1000}
@@ -42,11 +43,15 @@ WAYS = ("common people", "all people", "alone, labels of common people", "transf
 
 def main(config: Config) -> None:
     """Trains each way for each number of people in common, then shows a table and a plot."""
-    train, test, _ = data.adult()
+    train, test, networks = config.two_parties(config.model, embedding=16)
+    roles = dict(zip(networks, ("person", "work"), strict=True))  # the parties of any table go by the names of Adult's
+    train, test = ({roles.get(name, name): x for name, x in part.items()} for part in (train, test))
     train = {name: x[: config.rows] for name, x in train.items()}
     order = np.random.default_rng(0).permutation(len(train["y"]))
     train = {name: x[order] for name, x in train.items()}
-    person, work = (models.mlp(train[name].shape[1], 64, 16) for name in ("person", "work"))
+    if config.data is not None and max(config.common) > len(order):
+        raise ValueError(f"--common {max(config.common)}: there are only {len(order):,} training rows. Give fewer.")
+    person, work = networks.values()
     place = np.arange(len(train["y"]))
 
     def values_of(way: str, common: int) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from jfed import compress, core, data, experiment, models, parallel, report, ver
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.PartyOptions):
     """Settings."""
 
     seeds: int = 3
@@ -36,6 +36,7 @@ class Config(experiment.Options):
     steps: tuple[int, ...] = (5,)  # local steps for each exchange
     slowness: float = 5.0  # seconds until the party without labels answers
     rows: int | None = None  # training rows; by default all
+    model: str = "mlp:64"  # of each party: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"exchanges": 20, "bits": (4,), "seeds": 1, "rows": 1000}
@@ -43,17 +44,17 @@ SMOKE = {"exchanges": 20, "bits": (4,), "seeds": 1, "rows": 1000}
 
 def main(config: Config) -> None:
     """Trains each way, then shows a table and two plots."""
-    train, test, _ = data.adult()
+    train, test, parties = config.two_parties(config.model, embedding=16)
+    far, holder = parties
     train = {name: x[: config.rows] for name, x in train.items()}
     train["row"] = np.arange(len(train["y"]), dtype=np.int32)
     population = data.population(train, [len(train["y"])])
-    parties = {name: models.mlp(train[name].shape[1], 64, 16) for name in ("person", "work")}
     optimizer, sampler = optax.adam(config.learning_rate), parallel.batches(config.batch_size, key=jax.random.key(0))
 
     def network(bits: int = 32) -> vertical.Split:
         rule = vertical.coded(compress.quantize(bits)) if bits < 32 else None
         crossing = None if rule is None else vertical.Crossing(up=rule, down=rule)
-        return vertical.split(parties, models.mlp(32, 32, 2), holder="work", crossing=crossing)
+        return vertical.split(parties, models.mlp(32, 32, 2), holder=holder, crossing=crossing)
 
     def fedbcd(model: vertical.Split, steps: int = 1) -> core.Algorithm:
         """Every exchange waits for the party without labels."""
@@ -66,7 +67,7 @@ def main(config: Config) -> None:
         return method._replace(round=round_fn)
 
     def vafl(model: vertical.Split) -> core.Algorithm:
-        pace = {"person": config.slowness, "work": 1.0}
+        pace = {far: config.slowness, holder: 1.0}
         return vertical.vafl(model, optimizer, examples=population.examples, seconds=pace)
 
     def evaluate(model: vertical.Split, algorithm: core.Algorithm, state: core.Tree, examples: core.Tree) -> dict:
@@ -96,7 +97,7 @@ def main(config: Config) -> None:
     rows: list[Any] = []
     for name, way in ways.items():
         seconds, auc = (result[name][column].mean(0).tolist() for column in ("simulated_seconds", "AUC"))
-        sent = vertical.nbytes(way["model"], way["model"].init(jax.random.key(0)), batch)["person"]
+        sent = vertical.nbytes(way["model"], way["model"].init(jax.random.key(0)), batch)[far]
         soonest = report.reached(seconds, auc, target)
         rows.append(
             {

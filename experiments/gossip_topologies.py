@@ -57,7 +57,7 @@ DECAYS = ("ring", "star", "grid", "torus", "exponential", "one_peer_exponential"
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3  # splits of the images, and random initial models
@@ -70,7 +70,7 @@ class Config(experiment.Options):
     learning_rate: float = 0.1
     drawn: int = 16  # peers in the plots of the graphs
     small: bool = False  # use the images that come with jfed instead of MNIST
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -96,14 +96,15 @@ class Task(NamedTuple):
 
 def the_task(config: Config) -> Task:
     """Images split into two shards a peer, sorted by label, so that most peers have two classes."""
-    train, test = data.fashion_small() if config.small else data.mnist(download=config.download)
-    model = models.logistic_regression(784, 10)
+    config.refuse_beside("data", "small")
+    dataset = config.dataset("fashion_small" if config.small else "mnist")
+    train, test, model = dataset.train, dataset.test, dataset.model(config.model)
     work = local.stochastic_gradient(models.cross_entropy(model), batch_size=config.batch_size)
     owners = [
         data.partition.shards(jax.random.key(seed), train["y"], num_clients=config.peers)
         for seed in range(config.seeds)
     ]
-    populations = [data.by_owner(train, owner, num_classes=10) for owner in owners]
+    populations = [data.by_owner(train, owner, num_classes=dataset.num_classes) for owner in owners]
     reader = gossip.dpsgd(work, topology.ring(config.peers), optimizer=optax.sgd(config.learning_rate))
     return Task(populations, test, model, work, models.metrics(model), reader)
 

@@ -35,7 +35,7 @@ DEFENCES: dict[str, Callable | None] = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.PartyOptions):
     """Settings."""
 
     seeds: int = 3
@@ -44,6 +44,7 @@ class Config(experiment.Options):
     learning_rate: float = 0.001  # of Adam
     defences: tuple[str, ...] = tuple(DEFENCES)
     rows: int | None = None  # training rows; by default all
+    model: str = "mlp:64"  # of each party: a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {"epochs": 2, "defences": ("none", "max-norm"), "rows": 1000}
@@ -53,15 +54,15 @@ def main(config: Config) -> None:
     """Trains and attacks under each defence, then shows a table and a plot."""
     if odd := set(config.defences) - set(DEFENCES):
         raise ValueError(f"label_leakage(defences={sorted(odd)}): choose among {', '.join(DEFENCES)}.")
-    train, test, _ = data.adult()
+    train, test, parties = config.two_parties(config.model, embedding=16)
+    attacker, holder = parties
     train = {name: x[: config.rows] for name, x in train.items()}
     population = data.population(train, [len(train["y"])])
-    parties = {name: models.mlp(train[name].shape[1], 64, 16) for name in ("person", "work")}
 
     def cell(name: str) -> dict[str, Any]:
         down = DEFENCES[name]
         crossing = None if down is None else vertical.Crossing(down=down)
-        net = vertical.split(parties, models.mlp(32, 32, 2), holder="work", crossing=crossing)
+        net = vertical.split(parties, models.mlp(32, 32, 2), holder=holder, crossing=crossing)
         work = local.sgd(net.loss, optax.adam(config.learning_rate), batch_size=config.batch_size)
         method = algorithms.centralised(work, client_map=clients.lanes(1))
         sampler = sampling.full(steps=work.steps)
@@ -70,7 +71,8 @@ def main(config: Config) -> None:
             keys = jax.random.split(jax.random.key(seed), 3)
             state = method.init(net.init(keys[0]))
             state, _ = run.scan_rounds(method, sampler, population, state, keys[1], rounds=config.epochs - 1)
-            for score, value in attacked(net, method.params(state), train, config.batch_size, keys[2]).items():
+            leaked = attacked(net, method.params(state), train, config.batch_size, keys[2], attacker=attacker)
+            for score, value in leaked.items():
                 found[score].append(value)
             state, _ = run.scan_rounds(method, sampler, population, state, keys[1], rounds=1, start=config.epochs - 1)
             scores = jax.jit(net.apply)(method.params(state), test)
@@ -102,14 +104,20 @@ def main(config: Config) -> None:
 
 
 def attacked(
-    net: vertical.Split, params: Any, train: Mapping[str, np.ndarray], batch_size: int, key: jax.Array
+    net: vertical.Split,
+    params: Any,
+    train: Mapping[str, np.ndarray],
+    batch_size: int,
+    key: jax.Array,
+    attacker: str = "person",
 ) -> dict[str, float]:
-    """How well the party `person` tells labels from what it is sent of 20 batches; means over batches."""
+    """How well the party `attacker` tells labels from what it is sent of 20 batches; means over batches."""
+    batch_size = min(batch_size, len(train["y"]))
 
     @jax.jit
     def one(first: jax.Array, key: jax.Array) -> jax.Array:
         batch = {name: jax.lax.dynamic_slice_in_dim(jnp.asarray(x), first, batch_size) for name, x in train.items()}
-        gradients = net.sent(params, batch, key)["person"]["down"]
+        gradients = net.sent(params, batch, key)[attacker]["down"]
         known = gradients[jnp.argmax(batch["y"])]  # of one person whose label the attacker knows
         scores = vertical.by_norm(gradients), vertical.by_cosine(gradients, known)
         return jnp.stack([vertical.auc(score, batch["y"]) for score in scores])

@@ -25,7 +25,7 @@ from jfed import algorithms, data, experiment, local, plot, report, run, samplin
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 3
@@ -36,13 +36,13 @@ class Config(experiment.Options):
     cohort: int = 20  # clients a round
     examples: int = 100  # of each client
     batches: int = 5  # in an epoch, so that a batch is a fifth of a client's digits
-    side: int = 14  # pixels a side to which images are averaged; 28 keeps them
+    side: int = 14  # pixels a side to which images are averaged, without --data; 28 keeps them
     learning_rates: tuple[float, ...] = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # to try in every cell
     sgd_learning_rates: tuple[float, ...] = (1.0, 3.0, 10.0, 30.0)  # to try for SGD
     mu: float = 1.0  # of FedProx, fixed as in the paper
     target: float = 0.9  # test accuracy
     every: int = 2  # rounds between evaluations
-    download: bool = False  # fetch MNIST if it is not found
+    model: str = "logistic_regression"  # a name as in `jfed compare`, or net.py:Net
 
 
 SMOKE = {
@@ -66,20 +66,32 @@ PAPER = {  # rounds to 50 % on EMNIST at 0 % similarity, by local epochs
 
 def main(config: Config) -> None:
     """Tunes every method in every cell, then shows the rounds to the target."""
-    train, test = data.fashion_small() if config.smoke else data.mnist(download=config.download)
+    config.refuse_beside("data", "side")
+    dataset = config.dataset("fashion_small" if config.smoke else "mnist")
+    train, test = dataset.train, dataset.test
     used = config.num_clients * config.examples
-    if used > len(train["y"]) or len(config.rounds) != len(config.similarities):
+    if used > len(train["y"]):
         raise ValueError(
-            f"scaffold_similarity(num_clients={config.num_clients}, examples={config.examples}, "
-            f"rounds={config.rounds}): there are {len(train['y'])} examples, and each of the "
-            f"{len(config.similarities)} similarities needs its number of rounds."
+            f"scaffold_similarity: {config.num_clients} clients of {config.examples} examples need {used:,}, but "
+            f"there are {len(train['y']):,} examples. Lower --num-clients or --examples."
         )
-    train = {"x": data.downscale(train["x"][:used], config.side), "y": train["y"][:used]}
+    if len(config.rounds) != len(config.similarities):
+        raise ValueError(
+            f"scaffold_similarity(rounds={config.rounds}): each of the {len(config.similarities)} similarities needs "
+            "its number of rounds. Give as many --rounds as --similarities."
+        )
+    if config.data is None:
+        train = {name: x[:used] for name, x in train.items()}
+        train, test = ({"x": data.downscale(part["x"], config.side), "y": part["y"]} for part in (train, test))
+    else:  # whose rows may be sorted by label
+        rows = np.random.default_rng(0).permutation(len(train["y"]))[:used]
+        train = {name: x[rows] for name, x in train.items()}
     settings = {}
     for share, rounds in zip(config.similarities, config.rounds, strict=True):
         key, count = jax.random.key(0), config.num_clients
         owner = data.partition.similarity(key, train["y"], num_clients=count, similarity=share)
-        settings[titled(share)] = {"train": data.by_owner(train, owner, num_classes=10), "rounds": rounds}
+        population = data.by_owner(train, owner, num_classes=dataset.num_classes)
+        settings[titled(share)] = {"train": population, "rounds": rounds}
     methods = {label(name, e): {"method": name, "epochs": e} for name in METHODS for e in config.epochs}
     sgd = {
         "method": lambda work, learning_rate, **options: algorithms.fedsgd(
@@ -92,9 +104,9 @@ def main(config: Config) -> None:
         "scaffold_similarity",
         config,
         {"SGD": sgd} | methods,
-        "logistic_regression",
+        config.model,
         train,
-        {"x": data.downscale(test["x"], config.side), "y": test["y"]},
+        test,
         rounds=max(config.rounds),
         settings=settings,
         grid={"learning_rate": config.learning_rates},

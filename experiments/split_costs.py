@@ -15,6 +15,7 @@ Expected: 81 % with FedAvg after 40 rounds.
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -32,7 +33,7 @@ CUTS: tuple[Cut, ...] = ("convolution 1", "convolution 2", "dense 1")  # what cl
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.DataOptions):
     """Settings."""
 
     seeds: int = 1
@@ -63,12 +64,14 @@ def dense(inputs: int, outputs: int) -> models.Model:
     return models.from_pair(inner.init, lambda params, x: jax.nn.relu(inner.apply(params, x)))
 
 
-def cut(after: Cut) -> vertical.Split:
-    """The network with its lower part, up to a layer, at the clients."""
-    parts = block(1, 16), block(16, 32), dense(7 * 7 * 32, 128), models.mlp(128, 10)
+def cut(after: Cut, image: tuple[int, ...] = (28, 28, 1), num_classes: int = 10) -> vertical.Split:
+    """The network for images of a shape, with its lower part, up to a layer, at the clients."""
+    height, width, channels = image
+    shapes = (height // 2, width // 2, 16), (height // 4, width // 4, 32), (128,)
+    parts = block(channels, 16), block(16, 32), dense(math.prod(shapes[1]), 128), models.mlp(128, num_classes)
     place = CUTS.index(after) + 1
     lower, upper = models.chain(*parts[:place]), models.chain(*parts[place:])
-    shape = {1: (14, 14, 16), 2: (7, 7, 32), 3: (128,)}[place]
+    shape = shapes[place - 1]
 
     def flat(params: core.Tree, x: jax.Array) -> jax.Array:
         return lower.apply(params, x).reshape(x.shape[0], -1)
@@ -87,9 +90,12 @@ def cut(after: Cut) -> vertical.Split:
 
 def main(config: Config) -> None:
     """Trains each way, then shows a table and two plots."""
-    train, test = data.fashion_small()
+    dataset = config.dataset("fashion_small")
+    dataset.require_images()
+    train, test, image = dataset.train, dataset.test, dataset.train["x"].shape[1:]
+    cut_after = functools.partial(cut, image=image, num_classes=dataset.num_classes)
     owner = data.partition.dirichlet(jax.random.key(0), train["y"], num_clients=config.num_clients, alpha=1.0)
-    population = data.by_owner(train, owner, num_classes=10)
+    population = data.by_owner(train, owner, num_classes=dataset.num_classes)
     everything = data.population(train, [len(train["y"])])
     optimizer = optax.sgd(config.learning_rate)
     options: dict[str, Any] = {"batch_size": config.batch_size}
@@ -109,7 +115,7 @@ def main(config: Config) -> None:
             return jnp.mean(net.apply(params, test).argmax(1) == test["y"])
 
         keys = jax.random.split(jax.random.key(seed))
-        state, sent, found = method.init(net.init(keys[0])), 0.0, [(0.0, 0.1)]
+        state, sent, found = method.init(net.init(keys[0])), 0.0, [(0.0, 1 / dataset.num_classes)]
         every = max(config.rounds // 10, 1)
         for first in range(0, config.rounds, every):
             last = min(first + every, config.rounds)
@@ -128,15 +134,15 @@ def main(config: Config) -> None:
         def activations(images: jax.Array) -> jax.Array:
             return net.send("x", lower, images, jax.random.key(0))
 
-        def one(image: jax.Array, key: jax.Array) -> jax.Array:
-            return attacks.invert(activations(image[None]), activations, (1, 28, 28, 1), key, steps=config.steps)[0]
+        def one(x: jax.Array, key: jax.Array) -> jax.Array:
+            return attacks.invert(activations(x[None]), activations, (1, *image), key, steps=config.steps)[0]
 
         images = jnp.asarray(test["x"][: config.images])
-        found = jax.jit(jax.vmap(one))(images, jax.random.split(jax.random.key(3), config.images))
+        found = jax.jit(jax.vmap(one))(images, jax.random.split(jax.random.key(3), len(images)))
         return float(jnp.mean(attacks.psnr(found, images)))
 
     def split(after: Cut) -> dict:
-        net = cut(after)
+        net = cut_after(after)
         work = local.sgd(net.loss, optimizer, **options)
         method = algorithms.splitfed_v2(net, optimizer, **options)
         found = curve(net, method, population, sampling.uniform(config.cohort, steps=work.steps))
@@ -146,13 +152,13 @@ def main(config: Config) -> None:
         return {name: value for name, value in found.items() if name != "params"}
 
     def whole() -> dict:
-        net = cut(CUTS[0])
+        net = cut_after(CUTS[0])
         work = local.sgd(net.loss, optimizer, **options)
         method = algorithms.fedavg(work, client_map=experiment.client_map())
         return without(curve(net, method, population, sampling.uniform(config.cohort, steps=work.steps)))
 
     def sent_data() -> dict:
-        net = cut(CUTS[0])
+        net = cut_after(CUTS[0])
         work = local.sgd(net.loss, optimizer, **options)
         method = algorithms.centralised(work, client_map=clients.lanes(1))
         # As many steps a round as the clients together take.

@@ -24,7 +24,7 @@ from jfed import core, data, experiment, local, models, plot, report, vertical
 
 
 @dataclasses.dataclass(frozen=True)
-class Config(experiment.Options):
+class Config(experiment.PartyOptions):
     """Settings."""
 
     seeds: int = 5  # of the networks; trees draw nothing at random
@@ -36,19 +36,21 @@ class Config(experiment.Options):
     trees: int = 40
     depth: int = 6
     rows: int | None = None  # training rows; by default all
+    model: str | None = None  # of each party: a name as in `jfed compare`, or net.py:Net; by default one hidden layer
 
 
 SMOKE = {"epochs": 1, "trees": 2, "depth": 2, "rows": 1000}
-PARTIES = {"person": ("person",), "work": ("work",), "both": ("person", "work")}
 
 
 def main(config: Config) -> None:
     """Trains networks and trees on each party's columns and on both, then shows a table and a plot."""
-    train, test, _ = data.adult()
+    config.refuse_beside("model", "hidden")
+    train, test, networks = config.two_parties(config.model or f"mlp:{config.hidden}", embedding=config.sent)
+    groups = {name: (name,) for name in networks} | {"both": tuple(networks)}
     train = {name: x[: config.rows] for name, x in train.items()}
 
     def network(parties: tuple[str, ...]) -> vertical.Split:
-        own = {name: models.mlp(train[name].shape[1], config.hidden, config.sent) for name in parties}
+        own = {name: networks[name] for name in parties}
         return vertical.split(own, models.mlp(config.sent * len(parties), 32, 2), holder=parties[-1])
 
     def evaluate(model: vertical.Split, state: Any, examples: core.Tree) -> dict[str, jax.Array]:
@@ -64,11 +66,11 @@ def main(config: Config) -> None:
         scores = vertical.trees.logits(fit(bins, train["y"]), unseen)
         return float(vertical.auc(scores, test["y"]))
 
-    both = network(PARTIES["both"])
+    both = network(groups["both"])
     result = experiment.compare(
         "vertical_adult",
         config,
-        {name: {"method": "centralised", "model": network(parties)} for name, parties in PARTIES.items()},
+        {name: {"method": "centralised", "model": network(parties)} for name, parties in groups.items()},
         both,
         data.population(train, [len(train["y"])]),
         test,
@@ -80,20 +82,20 @@ def main(config: Config) -> None:
         client_map=experiment.client_map(),
     )
     auc = {
-        "network": {name: result.final(name) for name in PARTIES},
-        "trees": {name: np.array([boosted(parties)]) for name, parties in PARTIES.items()},
+        "network": {name: result.final(name) for name in groups},
+        "trees": {name: np.array([boosted(parties)]) for name, parties in groups.items()},
     }
     rows: list[Any] = [
-        {"columns of": name} | {way: report.mean_and_std(auc[way][name], 3) for way in auc} for name in PARTIES
+        {"columns of": name} | {way: report.mean_and_std(auc[way][name], 3) for way in auc} for name in groups
     ]
-    print(report.table("AUC on people not trained on", rows), "\n")
+    print(report.table("AUC on rows not trained on", rows), "\n")
     batch = {name: x[: config.batch_size] for name, x in train.items()}
     a_step = sum(jax.tree.leaves(vertical.nbytes(both, both.init(jax.random.key(0)), batch)))
     steps = config.epochs * -(-len(train["y"]) // config.batch_size)
     print(f"sent between both parties in training: {report.human_bytes(steps * a_step)}\n")
     title = "What parties gain by joining"
     plot.plot_bars(result.folder / "auc.png", auc, low=0.5, xlabel="columns of", ylabel="AUC", title=title)
-    means = {f"{way}, {name}": auc[way][name].mean() for way in auc for name in PARTIES}
+    means = {f"{way}, {name}": auc[way][name].mean() for way in auc for name in groups}
     report.finish(result.run, {"seeds": config.seeds} | means)
 
 

@@ -208,7 +208,8 @@ def test_an_option_without_a_use_is_refused_also_with_its_default_value(command,
     assert words in fails_here(*command.split())
 
 
-TAKE_DATA = [name for name in SCRIPTS if "experiment.DataOptions" in (HOUSE / "experiments" / f"{name}.py").read_text()]
+SOURCES = {name: (HOUSE / "experiments" / f"{name}.py").read_text() for name in SCRIPTS}
+TAKE_DATA = [name for name, text in SOURCES.items() if "DataOptions" in text or "PartyOptions" in text]
 
 
 @pytest.mark.parametrize("name", TAKE_DATA)
@@ -217,6 +218,6 @@ def test_a_script_reads_the_data_that_it_is_given(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in TAKE_DATA if name not in PUBLISHED])
+@pytest.mark.parametrize("name", [name for name in TAKE_DATA if name not in (*PUBLISHED, "split_costs")])
 def test_a_script_builds_the_model_that_it_is_given(name):
     assert "there is no model 'lenet6'" in fails_here(name, "--smoke", "--model", "lenet6")

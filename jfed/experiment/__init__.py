@@ -87,7 +87,7 @@ if TYPE_CHECKING:
         over_cells,
         over_seeds,
     )
-    from jfed.experiment.script_data import ClassificationData, DataOptions
+    from jfed.experiment.script_data import ClassificationData, DataOptions, PartyOptions
     from jfed.experiment.throughput import Throughput, throughput_of
 
 _NAMES_OF_MODULE = {
@@ -97,12 +97,13 @@ _NAMES_OF_MODULE = {
     "jfed.experiment.recording": "fairness record",
     "jfed.experiment.replaying": "Replay replay",
     "jfed.experiment.script": "Options as_script cli client_map compare conclude mean_of_seeds over_cells over_seeds",
-    "jfed.experiment.script_data": "DataOptions ClassificationData",
+    "jfed.experiment.script_data": "DataOptions PartyOptions ClassificationData",
     "jfed.experiment.throughput": "Throughput throughput_of",
 }
 
 __all__ = [
     "DataOptions",
+    "PartyOptions",
     "ClassificationData",
     "Options",
     "Replay",

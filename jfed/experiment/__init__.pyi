@@ -19,14 +19,15 @@ from jfed.experiment.script import over_cells as over_cells
 from jfed.experiment.script import over_seeds as over_seeds
 from jfed.experiment.script_data import ClassificationData as ClassificationData
 from jfed.experiment.script_data import DataOptions as DataOptions
+from jfed.experiment.script_data import PartyOptions as PartyOptions
 from jfed.experiment.throughput import Throughput as Throughput
 from jfed.experiment.throughput import throughput_of as throughput_of
 from typing import Any
 
 __all__ = [
-    "ClassificationData", "DataOptions", "Options", "Replay", "Throughput", "as_script", "cli", "client_map", "compare",
-    "conclude", "fairness", "language_task", "load_model", "mean_of_seeds", "over_cells", "over_devices", "over_seeds",
-    "record", "replay", "throughput_of",
+    "ClassificationData", "DataOptions", "Options", "PartyOptions", "Replay", "Throughput", "as_script", "cli",
+    "client_map", "compare", "conclude", "fairness", "language_task", "load_model", "mean_of_seeds", "over_cells",
+    "over_devices", "over_seeds", "record", "replay", "throughput_of",
 ]
 
 def compare(

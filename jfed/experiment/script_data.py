@@ -14,11 +14,14 @@ import numpy as np
 from jfed import data, messages, models
 from jfed.core import Population
 from jfed.experiment import _described, _spelling, registry
-from jfed.experiment._workloads import blueprints
+from jfed.experiment._workloads import blueprints, parties
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import contents, held_out, reading
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.script import Options
+
+_OWN_CLIENTS = "--client: this experiment makes its own clients. Leave --client out, or use `jfed compare`."
+_RESERVED = ("y", "row", "present", "both")  # the other leaves of the parties' examples, and their union
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -99,18 +102,23 @@ class DataOptions(Options):
         """Reads the data that `--data` names, or else the data set `usual`, for a script that makes its own clients."""
         given = self.given_dataset()
         if self.client is not None:
-            raise ValueError("--client: this experiment makes its own clients. Leave it out, or use `jfed compare`.")
+            raise ValueError(_OWN_CLIENTS)
         if given is not None and given.clients is not None:
             messages.note(f"The clients of {given.name} are pooled, since this experiment makes its own.")
         return given or _read(usual, {}, download=self.download)
 
     def given_dataset(self) -> ClassificationData | None:
         """Reads the data that `--data` names, if any. Pixels are scaled to [0, 1], and tables are standardised."""
+        columns = self._columns()
+        return None if self.data is None else _read(self.data, columns, download=self.download)
+
+    def _columns(self) -> dict[str, str]:
+        """The options that name columns of a table, if they are given."""
         columns = {name: column for name, column in self.named("label", "client").items() if column is not None}
         for name in columns:
             if self.data is None or name not in reading.reader_options(self.data):
                 raise ValueError(f"--{name}: it names a column of a table. Give a table as --data, or leave it out.")
-        return None if self.data is None else _read(self.data, columns, download=self.download)
+        return columns
 
     def population(self, dataset: ClassificationData, *, num_clients: int, partition: str, seed: int = 0) -> Population:
         """Returns the clients that the data have, or else makes some.
@@ -138,9 +146,8 @@ class DataOptions(Options):
         """Of the data and the file of a model that the options name, so that a run does not resume with others."""
         checksums, model = {}, getattr(self, "model", None)
         if self.data is not None:
-            columns = {name: x for name, x in self.named("label", "client").items() if x is not None}
             with messages.unheard():
-                whole = reading.read(self.data, None, columns | {"download": self.download})
+                whole = reading.read(self.data, None, self._columns() | {"download": self.download})
             checksums["examples in --data"] = str(_described.described([whole.train, whole.test]))
         file = Path(_spelling.name_of(model).file) if isinstance(model, str) and _spelling.is_own(model) else None
         if file is not None and file.is_file():
@@ -154,8 +161,69 @@ class DataOptions(Options):
                 raise ValueError(f"--{name.replace('_', '-')}: it has no use with --{option}. Leave one of them out.")
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class PartyOptions(DataOptions):
+    """Options of an experiment in which two parties hold different columns of one table with two classes.
+
+    >>> train, test, networks = PartyOptions().two_parties("mlp:64", embedding=16)
+    >>> list(networks), train["work"].shape
+    (['person', 'work'], (30162, 25))
+    """
+
+    parties: tuple[str, ...] = ()
+    """The columns of each party of `data`, as in bank=age,income shop. The second has the rest, and the labels."""
+
+    def two_parties(
+        self, model: str, *, embedding: int
+    ) -> tuple[dict[str, Any], dict[str, Any], dict[str, models.Model]]:
+        """Reads the table that `--data` names, or else `data.adult()`, and builds a network for each party.
+
+        Args:
+          model: the network of a party, such as "mlp:64" or "net.py:Net".
+          embedding: the number of its outputs.
+
+        Returns:
+          `(train, test, networks)`. The examples have labels "y" [E] and a leaf [E, features] for each party. The
+          networks are by the names of the parties, of which the second holds the labels.
+        """
+        columns = self._columns()
+        if self.client is not None:
+            raise ValueError("--client: the parties of this experiment hold columns, not rows. Use --parties instead.")
+        if self.data is not None:
+            train, test = self._by_party(self.data, columns)
+        elif self.parties:
+            raise ValueError("--parties: it divides the columns of a table. Give that table as --data.")
+        else:
+            train, test, _ = data.adult()
+        networks = {}
+        for name in [name for name in train if name != "y"]:
+            own_train, own_test = ({"x": part[name], "y": part["y"]} for part in (train, test))
+            networks[name] = ClassificationData(name, own_train, own_test, 2).model(model, outputs=embedding)
+        return train, test, networks
+
+    def _by_party(self, source: str, columns: dict[str, str]) -> list[dict[str, Any]]:
+        """The training and the test examples, each with a leaf for each party."""
+        whole = reading.read(source, None, columns | {"download": self.download})
+        dataset = _for_classification(source, whole)
+        features = parties._features(list(self.parties), whole, dataset.train["x"].shape[1:])
+        if len(features) != 2 or dataset.num_classes != 2:
+            raise ValueError(
+                f"--data {source}: this experiment needs two parties and two classes, but there are {len(features)} "
+                f"and {dataset.num_classes}. Use `jfed compare --methods vertical`, which takes any number."
+            )
+        if taken := [name for name in features if name in _RESERVED]:
+            raise ValueError(f"--parties: this experiment uses the name {taken[0]!r} itself. Rename that party.")
+        return [
+            {name: part["x"][:, own] for name, own in features.items()} | {"y": part["y"]}
+            for part in (dataset.train, dataset.test)
+        ]
+
+
 def _read(source: str, columns: dict[str, str], *, download: bool) -> ClassificationData:
-    whole = reading.read(source, None, columns | {"download": download})
+    return _for_classification(source, reading.read(source, None, columns | {"download": download}))
+
+
+def _for_classification(source: str, whole: Data) -> ClassificationData:
     _check_classes(source, whole)
     if whole.test is None:
         whole = held_out.at_random(whole)

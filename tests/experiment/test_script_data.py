@@ -96,3 +96,30 @@ def test_unfit_data_and_columns_without_a_table_are_refused(table):
 def test_a_dataclass_of_ones_own_still_serves_as_the_options(tmp_path):
     own = dataclasses.make_dataclass("Own", ["out", "resume", "seeds"])(tmp_path / "run", False, 1)
     assert experiment.over_seeds("script", own, lambda run, key: {"accuracy": 1.0})[1]["accuracy"] == 1
+
+
+def test_each_of_two_parties_gets_its_columns_of_the_pooled_table_and_a_network(table):
+    options = experiment.PartyOptions(data=table, label="site", parties=("shop=visits,kind", "bank"))
+    train, test, networks = options.two_parties("mlp:3", embedding=5)
+    pooled = options.given_dataset()  # income, visits, three kinds, amount
+    for part, whole in ((train, pooled.train), (test, pooled.test)):
+        wanted = {"shop": whole["x"][:, 1:5], "bank": whole["x"][:, [0, 5]], "y": whole["y"]}
+        jax.tree.map(np.testing.assert_array_equal, part, wanted)
+    assert list(networks) == ["shop", "bank"]
+    assert networks["bank"].apply(networks["bank"].init(jax.random.key(0)), train["bank"][:2]).shape == (2, 5)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"label": "kind"}, "two parties and two classes, but there are 2 and 3"),
+        ({"parties": ("a=visits", "b=kind", "c")}, "but there are 3 and 2"),
+        ({"parties": ("y=visits", "bank")}, "uses the name 'y' itself"),
+        ({"client": "kind"}, "Use --parties"),
+        ({"data": None, "label": None}, "Give that table as --data"),
+    ],
+)
+def test_other_than_two_parties_with_two_classes_are_refused(table, options, words):
+    options = {"data": table, "label": "site", "parties": ("shop=visits", "bank")} | options
+    with pytest.raises(ValueError, match=words):
+        experiment.PartyOptions(**options).two_parties("mlp:3", embedding=5)
