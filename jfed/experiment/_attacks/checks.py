@@ -36,7 +36,10 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
         return
     start, end = rounds_of(threat, values)
     if start >= values["rounds"]:
-        raise ValueError(f"compare(attack_start={start}): the run ends after {values['rounds']} rounds; start earlier.")
+        raise ValueError(
+            f"compare(attack_start={start}): the run ends after {values['rounds']} rounds, so the attack would never "
+            "begin. Lower attack_start to start earlier, or raise rounds."
+        )
     if isinstance(attack, poisoning.Attack) and attack.goal is not None and threat.of_classes is not None:
         wanted, counts = goal_of(attack, threat.of_classes)
         _check_goal(values["attack"], threat.of_classes, wanted, counts)
@@ -74,8 +77,9 @@ def _check_goal(attack: Any, examples: Tree, wanted: Tree, counts: np.ndarray) -
     largest = int(examples["y"].max())
     if np.max(wanted["y"]) > largest or not np.any(counts):
         raise ValueError(
-            f"compare(attack={_validate.shown(attack)}): the data have the classes 0 to {largest}; choose its target "
-            "and source among those that have examples."
+            f"compare(attack={_validate.shown(attack)}): the attack's target or source is not a class with examples. "
+            f"The data have the classes 0 to {largest}, so choose a target and a source among those that have "
+            "examples."
         )
     if isinstance(attack, str) and not _spelling.is_own(attack) and stamps_images(examples, wanted):
         _warn_of_trigger(attack, examples["x"], wanted["x"])
@@ -86,8 +90,9 @@ def _warn_of_target(target: int, labels: Sequence[str]) -> None:
     if target >= 0 and str(target) in labels and labels[target] != str(target):
         warn(
             DoubtfulComparison,
-            f"compare(attack): its target {target} is the number of a class, whose label is {labels[target]}",
-            f"Give an attack by name, as in 'backdoor:target=label:{target}', to aim at a label.",
+            f"compare(attack): the attack's target {target} is read as the index of a class, whose label is "
+            f"{labels[target]}",
+            f"To aim at the label {target}, give the attack by name, as in attack='backdoor:target=label:{target}'.",
         )
 
 
@@ -104,14 +109,17 @@ def _warn_of_trigger(attack: str, clean: np.ndarray, stamped: np.ndarray) -> Non
     if clean.dtype.kind == "f" and is_changed.any() and high > 2 * stamped[is_changed].max():
         warn(
             DoubtfulComparison,
-            f"compare(attack={attack!r}): pixels reach {high:g}, so the trigger is faint",
-            f"Scale them to [0, 1], or give poisoning.backdoor(trigger=poisoning.square(value={high:g})).",
+            f"compare(attack={attack!r}): the pixel values reach {high:g}, far above the trigger's, so the trigger is "
+            "faint",
+            f"Scale the images to [0, 1], or give poisoning.backdoor(trigger=poisoning.square(value={high:g})) as the "
+            "attack.",
         )
     elif np.median(changes) < _FAINT * (high - low):
         warn(
             DoubtfulComparison,
-            f"compare(attack={attack!r}): most images are white where the trigger is, so it does not show",
-            f"Give poisoning.backdoor(trigger=poisoning.square(value={low:g})).",
+            f"compare(attack={attack!r}): most images are already white where the white trigger is stamped, so the "
+            "trigger does not show",
+            f"For a dark trigger, give poisoning.backdoor(trigger=poisoning.square(value={low:g})) as the attack.",
         )
 
 
@@ -128,8 +136,8 @@ def _warn_of_absence(attackers: int, cohort: int, num_clients: int, rounds: int)
     if attackers and in_one_round**rounds > _RARE:
         warn(
             DoubtfulComparison,
-            f"compare(attackers={attackers}): {100 * in_one_round**rounds:.0f} % of runs draw no attacker while the "
-            f"attack lasts",
+            f"compare(attackers={attackers}): in {100 * in_one_round**rounds:.0f} % of runs no attacker is sampled "
+            "during the rounds of the attack, so these runs are not attacked",
             f"Use more attackers, a longer attack, or cohort={num_clients}.",
         )
 
@@ -141,9 +149,9 @@ def _warn_of_missing_parts(attack: str, ids: Sequence[int]) -> None:
     if registry.found("attack", attack).function is poisoning.dba and 0 < stamped < parts:
         warn(
             DoubtfulComparison,
-            f"compare(attack={attack!r}): the attackers stamp {stamped} of the trigger's {parts} parts, and the test "
-            f"stamps all",
-            f"Use attackers={parts} or more, whose ids follow each other.",
+            f"compare(attack={attack!r}): each attacker stamps one part of the trigger, so together the attackers "
+            f"stamp {stamped} of the trigger's {parts} parts, but the test uses the whole trigger",
+            f"Use attackers={parts} or more, with consecutive client ids.",
         )
 
 
@@ -152,7 +160,7 @@ def _warn_of_no_shift(attack: str, chosen: Values) -> None:
     if registry.found("attack", attack).function is aggregate.alie and chosen.get("z", 1) <= 0:
         warn(
             DoubtfulComparison,
-            f"compare(attack={attack!r}): with so few attackers in a round the paper's z is {chosen['z']:.2g}, so they "
-            "send about the honest mean",
-            "Give a larger one, as in alie:z=1.5, or take more attackers.",
+            f"compare(attack={attack!r}): with so few attackers in a round, the paper's z is {chosen['z']:.2g}, so the "
+            "attackers send about the mean of the honest updates and do little harm",
+            "Give a larger z, as in alie:z=1.5, or use more attackers.",
         )

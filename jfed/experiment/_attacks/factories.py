@@ -109,12 +109,15 @@ def attack_of(threat: Threat, values: Values) -> poisoning.Attack | poisoning.Ad
     if value is None or is_none(value):
         return None
     if any(value is factory for factory in registry.functions("attack").values()):
-        raise ValueError(f"compare(attack={value.__name__}): this makes an attack; call it, or give its name.")
+        raise ValueError(
+            f"compare(attack={value.__name__}): this is a function that makes an attack, not an attack. Either call "
+            "it, or give its name as a string."
+        )
     attack = _named_attack(value, threat, numbers_of(threat, values)) if isinstance(value, str) else value
     if not isinstance(attack, _IN_TRAINING | optax.GradientTransformation) and not callable(attack):
         raise ValueError(
-            f"compare(attack={_validate.shown(value)}): give a name such as 'backdoor', a poisoning.Attack, or an "
-            "attack of jfed.aggregate."
+            f"compare(attack={_validate.shown(value)}): this value is not an attack. Give a name such as 'backdoor', a "
+            "poisoning.Attack, or an attack of jfed.aggregate such as aggregate.sign_flip()."
         )
     return attack
 
@@ -176,7 +179,8 @@ def _named_attack(text: str, threat: Threat, numbers: Numbers) -> Any:
     num_classes = registry.found("attack", text).named.get("num_classes", 0)
     if known and _validate.is_whole(num_classes) and num_classes > known["num_classes"]:
         raise ValueError(
-            f"compare(attack={text!r}): the data have {known['num_classes']} classes; leave num_classes out."
+            f"compare(attack={text!r}): num_classes is too large, since the data have {known['num_classes']} classes. "
+            "Leave num_classes out, so that it is read from the data."
         )
     if flips_from_one(text, threat):
         known["num_classes"] += 1
@@ -210,13 +214,23 @@ def _defence(text: str, threat: Threat, numbers: Numbers, work: Any, has_own_wor
         function, inner = registry.found("aggregator", parts[0]).function, {}
         usual = _usual_for_rule(parts[0], threat, numbers, messages)
         if ("aggregator" in _by_name.takes(function)) != (len(parts) > 1):
-            cure = f"write {text}+median" if len(parts) == 1 else "only nnm and bucketing can stand before a +"
-            raise ValueError(f"compare(aggregator={text!r}): the last rule, and no other, makes the aggregate; {cure}.")
+            cure = (
+                f"It ends in a rule that only preprocesses updates, so write {text}+median"
+                if len(parts) == 1
+                else "Among jfed's rules, only nnm and bucketing can stand before a +, as in nnm+median"
+            )
+            raise ValueError(
+                f"compare(aggregator={text!r}): the aggregator needs exactly one rule that aggregates, in last place. "
+                f"{cure}."
+            )
         if len(parts) > 1:
             inner["aggregator"] = chain_of(parts[1:], _passed_on(parts[0], messages))
         aggregator = _made("aggregator", parts[0], known | inner, usual)
         if not isinstance(aggregator, optax.GradientTransformation):
-            raise ValueError(f"compare(aggregator={text!r}): it must return an optax transform, as median() does.")
+            raise ValueError(
+                f"compare(aggregator={text!r}): this function does not return an optax transform. Make it return one, "
+                "as aggregate.median() does."
+            )
         return aggregator
 
     return None if is_none(text) else chain_of(rules_in(text), numbers.cohort)
@@ -258,8 +272,9 @@ def _made(kind: str, text: str, known: Values, usual: Values, read: Callable[[Va
     missing = [name for name in _unset(kind, text, known) if name not in usual]
     if missing and _spelling.is_own(text):
         raise ValueError(
-            f"compare({kind}={text!r}): it is called once to make the {kind}, and needs {', '.join(missing)}; let it "
-            f"return {_OWN[kind]}, and give its values as in :{missing[0]}=..."
+            f"compare({kind}={text!r}): this function is called once to make the {kind}, and needs "
+            f"{', '.join(missing)}, for which no values are given. Let it return {_OWN[kind]}, and write its arguments "
+            f"after its name, as in :{missing[0]}=VALUE."
         )
     return registry.made(kind, text, known | _needed(kind, text, known, usual), read)
 
@@ -278,13 +293,29 @@ def _unset(kind: str, text: str, known: Values) -> list[str]:
 def _check_method(label: str, attack: Any, method: Callable, values: Mapping[str, Any]) -> None:
     """Refuses an attack that would not reach a method."""
     if _by_name.declaration(method).clients == "pooled":
-        reason = "has no clients; give the attack to the other methods only, as in fedavg:attack=backdoor"
+        reason = (
+            "has no clients that can attack. Give the attack to the other methods only, as in fedavg:attack=backdoor"
+        )
     elif isinstance(attack, _IN_TRAINING):
         has_work = _by_name.takes_work(method, values)
-        reason = "" if has_work else "does not take the work that attackers change; give it an argument `work`"
+        reason = (
+            ""
+            if has_work
+            else (
+                "does not take the work (the clients' local training), which this attack changes. Add an argument "
+                "`work` to the method, and train the clients with it"
+            )
+        )
     else:
         has_aggregator = "aggregator" in _by_name.takes(method) and not _refuses_aggregators(method, values)
-        reason = "" if has_aggregator else "takes no aggregator, where this attack acts; take one such as label_flip"
+        reason = (
+            ""
+            if has_aggregator
+            else (
+                "takes no aggregator, and this attack changes the updates as they enter the aggregator. Use an attack "
+                "on local training, such as label_flip"
+            )
+        )
     if reason:
         raise ValueError(f"compare(attack={_validate.shown(values['attack'])}): {label} {reason}.")
 

@@ -106,8 +106,9 @@ def numbers_of(threat: Threat, values: Values) -> Numbers:
     largest = everyone if listed is None else everyone - 1
     if not all(_validate.is_whole(x) and x <= largest for x in ([clients] if listed is None else listed)):
         raise ValueError(
-            f"compare(attackers={_validate.shown(attackers)}): give a share below 1, such as 0.1, a number of at most "
-            f"the {everyone} clients, or a list of their ids."
+            f"compare(attackers={_validate.shown(attackers)}): this value does not select attackers among the clients. "
+            f"Give a share below 1, such as 0.1, a whole number of at most the {everyone} clients, or a list of client "
+            f"ids from 0 to {everyone - 1}."
         )
     count = clients if listed is None else len({*listed})
     cohort = min(values.get("cohort") or everyone, everyone)
@@ -115,7 +116,9 @@ def numbers_of(threat: Threat, values: Values) -> Numbers:
     variance = expected * (1 - count / everyone) * (everyone - cohort) / max(everyone - 1, 1)  # hypergeometric
     likely = min(count, math.ceil(round(expected + _DEVIATIONS * math.sqrt(variance), 6)))
     tolerated = own.get("byzantine", min(likely, max((cohort - 1) // 2, 0)))
-    _validate.whole_number("compare", "byzantine", tolerated, "it is the number of attackers in a round to tolerate")
+    _validate.whole_number(
+        "compare", "byzantine", tolerated, "give the number of attackers in a round that the aggregator must tolerate"
+    )
     return Numbers(clients if listed is None else listed, count, cohort, expected, tolerated, "byzantine" in own)
 
 
@@ -133,9 +136,15 @@ def rounds_of(threat: Threat, values: Values) -> tuple[int, int | None]:
     """The rounds that are completed when the attack starts and ends."""
     own = {name: values[name] for name in threat.names if values.get(name) is not None}
     start, end = own.get("attack_start", 0), own.get("attack_end")
-    _validate.whole_number("compare", "attack_start", start, "0 attacks from the first round")
+    _validate.whole_number("compare", "attack_start", start, "give 0 to attack from the first round")
     if end is not None:
-        _validate.whole_number("compare", "attack_end", end, "leave it out to attack until the end", low=start + 1)
+        _validate.whole_number(
+            "compare",
+            "attack_end",
+            end,
+            "give a round after attack_start, or leave attack_end out to attack until the end",
+            low=start + 1,
+        )
     return start, end
 
 

@@ -113,27 +113,42 @@ def check(
         _files.write(path, json.dumps(results, indent=1))  # a later program may hang
     results["trials"], outcome = _tuned(job)
     _files.write(path, json.dumps(results, indent=1))
-    return Checked(**results, closing=f"{outcome}\nPlease send in {path}, as an issue of jfed's repository.")
+    return Checked(
+        **results,
+        closing=f"{outcome}\nPlease send in the results by attaching {path} to an issue in jfed's repository.",
+    )
 
 
 def _file(out: str | os.PathLike) -> Path:
     path = _files.located(out)
     if path.is_dir() or not path.parent.is_dir() or not _files.is_writable(path.parent):
-        raise ValueError(f"check(out={str(out)!r}): no file can be written there. Name one in a folder of yours.")
+        raise ValueError(
+            f"check(out={str(out)!r}): no file can be written at this path. Give the path of a file in an existing "
+            "folder that you can write to."
+        )
     return path
 
 
 def _chosen(names: Sequence[str] | None) -> dict[str, Program]:
     if jax.process_count() > 1:
-        raise ValueError("check: it tests the devices of one machine. Run it in a single process.")
+        raise ValueError(
+            "check: this function tests the devices of one machine, but JAX runs in several processes. Run check in a "
+            "single process."
+        )
     if not _machine.can_call_host():
-        raise ValueError("check: JAX has no CPU to compare with. Unset JAX_PLATFORMS, or add ',cpu' to it.")
+        raise ValueError(
+            "check: JAX has no CPU backend, which is needed for the reference results. Unset JAX_PLATFORMS, or add "
+            "',cpu' to it."
+        )
     known = kinds.by_name()
     if names is None:
         return known
     asked = {name.lower() for name in ([names] if isinstance(names, str) else names)}
     if unknown := asked - {"none", *map(str.lower, known)}:
-        raise ValueError(f"check(programs={min(unknown)!r}): give none, or some of {', '.join(map(repr, known))}.")
+        raise ValueError(
+            f"check(programs={min(unknown)!r}): there is no program of this name. Give 'none', or choose among "
+            f"{', '.join(map(repr, known))}."
+        )
     return {name: program for name, program in known.items() if name.lower() in asked}
 
 
@@ -172,7 +187,7 @@ def _tuned(job: trials.Job | None) -> tuple[list[dict[str, Any]], str]:
     if not _machine.on_accelerator():
         return [], "JAX has found no accelerator, so the CPU was compared with itself, and no model was tuned."
     if job is None:
-        return [], "Give a model and its data to time the ways in which its clients can train."
+        return [], "No model was tuned. Give a model and its data to find the fastest way to schedule its clients."
     tried = job.trials()
     best = trials.winner(tried)
     rows = [
@@ -186,11 +201,19 @@ def _tuned(job: trials.Job | None) -> tuple[list[dict[str, Any]], str]:
         for trial in tried
     ]
     if best is None:
-        return rows, "The model has trained in no way. Try a smaller batch size."
+        return (
+            rows,
+            "Training the model failed with every schedule that was tried; the table shows the errors. If the device "
+            "ran out of memory, try a smaller batch size.",
+        )
     try:
         with _folder.locked(_machine.cache_folder()):  # against the checks of other jobs
             path = _choices.remember(best.choice)
         jax.clear_caches()  # whose traces have the earlier choice
-        return rows, f"Later runs of this model and batch size take the winner from {path}."
+        return rows, f"The fastest schedule is saved in {path}. Later runs of this model and batch size will use it."
     except OSError as error:
-        return rows, f"The winner could not be kept ({error}). Set JFED_CACHE to a folder of yours, and check again."
+        return (
+            rows,
+            f"The fastest schedule could not be saved ({error}). Set JFED_CACHE to a folder that you can write to, and "
+            "run the check again.",
+        )

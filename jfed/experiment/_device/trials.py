@@ -58,8 +58,9 @@ class Job:
         is_free = "client_map" in _by_name.takes(cell.method) - cell.values.keys()
         if not is_free or _declaration.of(cell.made().algorithm).in_python:
             raise ValueError(
-                f"check: {cell.label} has no compiled round with the default client map. Leave out the method and "
-                "client_map; a choice holds for all methods with this model and batch size."
+                f"check: {cell.label} cannot be tuned, since it has no compiled round with the default client map. "
+                "Leave out the arguments method and client_map; the schedule found for FedAvg applies to all methods "
+                "with this model and batch size."
             )
         self._made = cell.with_values({"client_map": self._client_map}).made()
         self._seen: list[tuple[Choice, list[Schedule]]] = []

@@ -27,10 +27,13 @@ _CLIPPED = 1e4  # the same in clipping norms, where these are fixed
 
 def check(cell: Cell) -> None:
     """Refuses an audit that could show nothing."""
-    _validate.whole_number("compare", "audit", cell.probes["audit"], "1000 canaries are usual", low=20)
+    _validate.whole_number(
+        "compare", "audit", cell.probes["audit"], "give the number of canaries, such as 1000", low=20
+    )
     if not cell.declared.global_model or not isinstance(cell.clients.first_examples(), Mapping):
         raise ValueError(
-            f"compare(audit=...): it needs a global model, and examples in a dict. Give {cell.label} audit=none."
+            "compare(audit=...): a privacy audit needs a method with a global model, and examples in a dict. To run "
+            f"{cell.label} without the audit, give it audit=none."
         )
 
 

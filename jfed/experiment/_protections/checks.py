@@ -76,9 +76,10 @@ def _with_advice(cell: Cell) -> Iterator[None]:
         assert cell.private is not None
         budget = cell.private.budget
         others = (kind for kind in _KINDS if kind != budget.kind and _passes(cell, kind))
-        advice = next((f"Try privacy={kind}:{budget.epsilon:g} for it, or give" for kind in others), "Give")
+        advice = next((f"Try privacy={kind}:{budget.epsilon:g} for this method, or give" for kind in others), "Give")
         raise ValueError(
-            f"compare(privacy={str(budget)!r}): {cell.label} cannot have it: {refusal} {advice} it privacy=none."
+            f"compare(privacy={str(budget)!r}): {cell.label} cannot have this guarantee: {refusal} {advice} it "
+            "privacy=none to run the method without DP."
         ) from None
 
 
@@ -97,24 +98,38 @@ def _passes(cell: Cell, kind: str) -> bool:
 def _check_options(cell: Cell) -> None:
     takes, own = _by_name.takes(cell.method), cell.given & {*cell.values}
     if "secure_sum" in cell.system.values and ("summed_as" not in takes or cell.values.get("summed_as") is not None):
-        why = "it has a `summed_as` already" if "summed_as" in takes else "it passes no `summed_as` on to a server"
-        raise ValueError(f"compare(secure_sum=...): {cell.label} cannot have it, since {why}. Give it secure_sum=none.")
+        why = (
+            "it already has its own `summed_as`"
+            if "summed_as" in takes
+            else "it takes no argument `summed_as`, through which the server would get the secure sum"
+        )
+        raise ValueError(
+            f"compare(secure_sum=...): {cell.label} cannot use secure aggregation, since {why}. To run this method "
+            "without secure aggregation, give it secure_sum=none."
+        )
     if "secure_sum" in cell.system.values and _is_in_python(cell):
         raise ValueError(
-            f"compare(secure_sum=...): {cell.label} cannot have it, since a round in Python sees each message. Give it "
-            "secure_sum=none."
+            f"compare(secure_sum=...): {cell.label} cannot use secure aggregation, since its round in Python sees each "
+            "client's message. To run this method without secure aggregation, give it secure_sum=none."
         )
     if _by_name.rests_on(cell.declared, dp_fedavg) and (
         odd := cell.system.values.keys() & {"first", "train_when", "send_when"}
     ):
         raise ValueError(
-            f"compare({min(odd)}=...): the epsilon of {cell.label} holds only if the server samples its clients. Give "
-            "privacy=central:8 in its place."
+            f"compare({min(odd)}=...): the epsilon of {cell.label} holds only if the server samples the clients at "
+            "random, but this option also decides which clients take part. Give privacy=central:8 with the method "
+            "fedavg instead."
         )
     if cell.clients.are_streams and (probes := cell.probes.keys() & {"audit", "invert"}):
-        raise ValueError(f"compare({min(probes)}=...): it needs clients whose examples stay. Run it without online.")
+        raise ValueError(
+            f"compare({min(probes)}=...): this option needs clients with fixed examples, but in online learning the "
+            f"examples change in each round. Leave out online, or leave out {min(probes)}."
+        )
     if cell.private is None and "audit" in cell.probes:
-        raise ValueError(f"compare(audit=...): {cell.label} claims no guarantee. Give privacy=central:8 too.")
+        raise ValueError(
+            f"compare(audit=...): {cell.label} claims no guarantee through the option privacy, so there is nothing to "
+            "audit. Give privacy=central:8 too."
+        )
     if cell.private is None:
         return
     budget = cell.private.budget
@@ -123,35 +138,48 @@ def _check_options(cell: Cell) -> None:
         raise ValueError(f"compare(privacy={str(budget)!r}): {exposed}")
     if cell.threat is not None and cell.threat.root is not None:
         raise ValueError(
-            f"compare(privacy={str(budget)!r}): the aggregator trains on examples of the clients, which no noise "
-            "covers. Take another, such as median."
+            f"compare(privacy={str(budget)!r}): the aggregator trains on examples of the clients at the server, which "
+            "the DP noise does not protect. Use another aggregator, such as median."
         )
     if cell.declared.clients == "all" and "duration" in takes:
         raise ValueError(
-            f"compare(privacy={str(budget)!r}): a fast peer of {cell.label} trains more often than can be accounted. "
-            "Take dpsgd, or give it privacy=none."
+            f"compare(privacy={str(budget)!r}): {cell.label} is asynchronous, so a fast peer trains more often than "
+            "can be accounted for in the privacy budget. Use the synchronous method dpsgd, or keep this method and "
+            "give it privacy=none."
         )
     if cell.has_given_cohorts:
-        raise ValueError(f"compare(privacy={str(budget)!r}): its noise needs random cohorts. Leave out `cohorts`.")
+        raise ValueError(
+            f"compare(privacy={str(budget)!r}): the DP noise is calibrated for randomly sampled clients, but `cohorts` "
+            "fixes the clients of each round. Leave out `cohorts`."
+        )
     if "sampler" in cell.given or ("summed_as" in own and cell.values["summed_as"] is not None):
         name = "sampler" if "sampler" in cell.given else "summed_as"
         raise ValueError(
-            f"compare(privacy={str(budget)!r}): its noise is calibrated for its own {name}. Leave yours out."
+            f"compare(privacy={str(budget)!r}): the DP mechanism is calibrated for its own {name}, so it cannot use "
+            f"the one that you gave. Leave out the argument `{name}`."
         )
     if budget.apart is not None and not cell.system.invites:
         raise ValueError(
-            "compare(privacy=...): `apart` is for devices that are invited. Give train_when too, or leave it out."
+            "compare(privacy=...): `apart` limits how often a device is invited, which applies only if the server "
+            "samples a cohort among the devices that meet train_when. Give train_when too, or remove `apart` from the "
+            "budget."
         )
     if budget.kind != "example" and cell.declared.clients == "pooled":
-        raise _Refused("it pools the examples of all clients.")
+        raise _Refused("it pools the examples of all clients, so there are no client updates to protect.")
     if budget.kind == "example" and cell.workload.stages is not None:
-        raise _Refused("its clients change their examples from stage to stage.")
+        raise _Refused("example-level DP needs fixed examples, but the clients' examples change from stage to stage.")
     if budget.kind == "example" and cell.clients.are_streams:
-        raise _Refused("its clients get new examples in each round.")
+        raise _Refused("example-level DP needs fixed examples, but the clients get new examples in each round.")
     if needs == "summed_as" and _is_in_python(cell):
-        raise _Refused("its noise is for a sum of messages, and a round in Python sees each of them.")
+        raise _Refused(
+            "the DP noise is added to the sum of the clients' messages, but the method's round in Python sees each "
+            "message."
+        )
     if needs not in takes and not (needs == "work" and _by_name.takes_work(cell.method, cell.values)):
-        raise _Refused(f"it takes no `{needs}`, as a method with **options for algorithms.federated does.")
+        raise _Refused(
+            f"it takes no `{needs}` argument, through which it would get the DP noise. A method of your own can pass "
+            "**options on to algorithms.federated."
+        )
 
 
 def _is_in_python(cell: Cell) -> bool:
@@ -189,11 +217,15 @@ def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages
 
     if declaration.in_python:
         reads = _by_name.takes(cell.method) & {"train", "validation"}
-        refuse(f"its server reads the clients' examples, as its argument `{min(reads)}`." if reads else "")
+        refuse(
+            f"its server reads the clients' examples without noise, through the argument `{min(reads)}`."
+            if reads
+            else ""
+        )
         return ""
     further = [one for one in declaration.messages if _influence.bypasses_uplink(one) and one.is_sent(params)]
     if further and cell.private.budget.kind != "example":
-        refuse(f"clients also send {further[0].name}, which no noise covers.")
+        refuse(f"its clients also send {further[0].name}, which no noise covers.")
     has_global_model = cell.declared.global_model or parts.algorithm.personal is None
     published = parts.global_model if has_global_model else lambda state, population: ()
     traced = flows.traced(parts.algorithm, parts.sampler, population, params, published)
@@ -204,8 +236,8 @@ def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages
     if reveals:
         option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
         return (
-            "it adds noise of its own in place of that which is calibrated for the budget. Let it pass on the "
-            f"`{option}` that it gets, or give it privacy=none"
+            "the method adds its own noise instead of the noise that is calibrated for the privacy budget. Make the "
+            f"method pass on the `{option}` that it gets, or give it privacy=none"
         )
     if declaration.round_by == "jfed":
         return ""
@@ -223,16 +255,21 @@ def _check_without_budget(cell: Cell, population: Population) -> str:
     is_secure = bool(protection_of(declaration.parts.summed_as).fewest)
     if asks_for_secure_sum and declaration.in_python and declaration.round_by == "wrapper":
         raise ValueError(
-            f"compare(secure_sum=...): no trace shows what the function around the round of {cell.label} reads. Give "
-            "it secure_sum=none."
+            f"compare(secure_sum=...): {cell.label} wraps a round in Python in another function, and jfed cannot "
+            "verify that this function sees only the sum. To run this method without secure aggregation, give it "
+            "secure_sum=none."
         )
     if asks_for_secure_sum and declaration.round_by == "unknown":
         raise ValueError(
-            f"compare(secure_sum=...): the round of {cell.label} does not declare that it sums by it. Make the method "
-            "by algorithms.wrapped(method, round=...), or give it secure_sum=none."
+            f"compare(secure_sum=...): the round of {cell.label} was replaced by a function that does not declare "
+            "whether it uses the secure sum. Make the method by algorithms.wrapped(method, round=...), or keep the "
+            "method and give it secure_sum=none."
         )
     if asks_for_secure_sum and not is_secure:
-        raise ValueError(f"compare(secure_sum=...): {cell.label} does not sum by it. Give it secure_sum=none.")
+        raise ValueError(
+            f"compare(secure_sum=...): {cell.label} does not use the secure sum that it gets as `summed_as`. Pass "
+            "`summed_as` on to the algorithm that the method builds, or keep the method and give it secure_sum=none."
+        )
     has_noise = _influence.has_noise(declaration)
     traced = _traced(cell, population) if declaration.round_by == "wrapper" and (is_secure or has_noise) else None
     if traced is None:
@@ -247,8 +284,9 @@ def _check_secure_sums(cell: Cell, traced: flows.Flows) -> None:
     counts = _influence.counts(traced.program)
     if "secure_sum" in cell.system.values and counts.secure_sums < max(counts.trainings, 1):
         raise ValueError(
-            f"compare(secure_sum=...): the round of {cell.label} also trains clients that do not sum by it. Pass "
-            "`summed_as` on to every method that it calls, or give it secure_sum=none."
+            f"compare(secure_sum=...): the round of {cell.label} also trains clients whose updates bypass the secure "
+            "sum. Pass `summed_as` on to every method that the round calls, or keep the method and give it "
+            "secure_sum=none."
         )
 
 

@@ -53,12 +53,19 @@ def _factor(work: Work, count_flops: CountFlops) -> float:
         return work
     if work != "model" or count_flops is None:
         raise ValueError(
-            f"compare(fleet): work={work} is no amount of work. Write work=model, or a number such as 0.1."
+            f"compare(fleet): the fleet's work={work} is not a valid compute cost for an example. Write work=model to "
+            "count the model's FLOPs, or give the cost relative to MobileNetV2, as in work=0.1."
         )
     flops = count_flops()
     if not flops:
-        raise ValueError("compare(fleet): the model has no matrix product to count. Give a number, as in work=0.1.")
-    messages.note(f"The gradient of an example takes {flops / 1e6:.3g} MFLOP, so work={flops / _PROFILED_FLOPS:.3g}.")
+        raise ValueError(
+            "compare(fleet): work=model counts the FLOPs of matrix products, but this model has none. Give the cost of "
+            "an example relative to MobileNetV2, as in fleet='phones:work=0.1'."
+        )
+    messages.note(
+        f"The gradient of one example takes {flops / 1e6:.3g} MFLOP, so the fleet uses "
+        f"work={flops / _PROFILED_FLOPS:.3g}, the cost relative to MobileNetV2."
+    )
     return flops / _PROFILED_FLOPS
 
 

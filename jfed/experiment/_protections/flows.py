@@ -23,7 +23,7 @@ from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.experiment._workloads.online import Tally
 from jfed.run.rounds import sampled_round
 
-LEAK = "its model or its server reads the clients' data other than through the noise"
+LEAK = "its model or its server reads the clients' data without the DP noise"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -108,15 +108,15 @@ def repetition(flows: Flows) -> str:
         return ""
     how_often = "in a loop" if trainings == math.inf else f"{trainings:g} times"
     return (
-        f"its round lets the clients train {how_often}, and the noise is accounted once a round. Call the inner round "
-        "once, and give more rounds"
+        f"its round lets the clients train {how_often}, but the privacy accounting covers only one training in each "
+        "round. Call the inner method's round only once, and raise `rounds` instead"
     )
 
 
 def doubt_of_wrapper(flows: Flows, declaration: Declaration) -> str:
     """Like `repetition`, for a method whose noise is its own; a guarantee that it inherits must also cover its data."""
     if declaration.guarantee is not None and flows.reveal_examples(hides_sizes=False):
-        return f"{LEAK}. Let its round use only the results of the inner one"
+        return f"{LEAK}. Make the wrapper's round use only the results of the inner method's round"
     return repetition(flows)
 
 

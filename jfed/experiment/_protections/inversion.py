@@ -35,7 +35,8 @@ def check(cell: Cell) -> None:
     x = examples.get("x") if isinstance(examples, Mapping) else None
     if getattr(x, "ndim", 0) < 2 or (_are_tokens(x) and cell.blueprint.vocabulary is None):
         raise ValueError(
-            'compare(invert=True): it needs an array "x" of floats, images, or tokens for a model by name.'
+            "compare(invert=True): the inversion attack needs examples whose 'x' is one array of floats or images, or "
+            "of tokens if the model is given by name. Use such data, or leave out invert."
         )
 
 

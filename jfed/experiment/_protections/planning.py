@@ -35,10 +35,16 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     of_system = {name: x for name, x in own.items() if name in names("system")}
     budget = budget_of(own.get("privacy"))
     if cell.declared.clients == "pooled" and of_system:
-        messages.note(f"{cell.label} trains in one place, so it has neither devices nor a secure sum.")
+        messages.note(
+            f"{cell.label} trains centrally, so the options for simulated devices and secure aggregation do not apply "
+            "to it."
+        )
         of_system = {}
     elif (budget is not None or "secure_sum" in own) and checks.sends_nothing(cell):
-        messages.note(f"The clients of {cell.label} send nothing, so it needs no protection.")
+        messages.note(
+            f"The clients of {cell.label} send nothing, so this method runs without DP noise and without secure "
+            "aggregation."
+        )
         cell, of_system, budget = dataclasses.replace(cell, probes={}), of_system | {"secure_sum": None}, None
     if budget is not None:
         size = np.asarray(cell.clients.of_seed(0)[0].size)
@@ -46,8 +52,11 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
         sampler = cell.sampler if "sampler" in cell.given else _recipe.uniform
         has_own_sampler = "sampler" in cell.declared.usual and not _by_name.rests_on(cell.declared, dp_fedavg)
         if has_own_sampler and sampler is not cell.sampler:
-            what = f"compare: the noise of {cell.label} needs the cohorts of its budget, so its own sampler is not used"
-            messages.warn(messages.DoubtfulComparison, what, "Give it privacy=none to keep its sampler")
+            what = (
+                f"compare: under DP, {cell.label} must use the client sampler for which the noise is calibrated, so "
+                "its own sampler is not used"
+            )
+            messages.warn(messages.DoubtfulComparison, what, "To keep the method's sampler, give it privacy=none")
         cell = dataclasses.replace(cell, private=private, sampler=sampler)
     is_sampled = cell.values.get("cohort") not in (None, cell.clients.number) and "sampler" not in cell.given
     is_sampled &= "cohort" in _by_name.takes(cell.sampler)
@@ -55,19 +64,28 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     if devices.fleet is not None:
         _check_one_clock(cell)
     if "first" in devices.values and "duration" in _by_name.takes(cell.method):
-        messages.note(f"{cell.label} is asynchronous, so its buffer stands for first={devices.values['first']}.")
+        messages.note(
+            f"{cell.label} is asynchronous, so it ignores first={devices.values['first']}. Its buffer size decides how "
+            "many updates the server waits for."
+        )
     if devices.sends is not None and "duration" in _by_name.takes(cell.method):
         messages.note(
-            f"A device that waits to send holds its place in {cell.label}. To invite only those that may send, add "
-            "that condition to train_when, as in charging+wifi."
+            f"In {cell.label}, a device that waits for send_when still counts as one of the concurrent clients. To "
+            "invite only devices that can send, add that condition to train_when, as in train_when='charging+wifi'."
         )
     cell = dataclasses.replace(cell, system=devices)
     checks.check_options(cell)
     if "secret" in cell.probes and cell.grid:
-        raise ValueError("compare(secret=True): runs of a grid keep no model. Write tune= for grid=.")
+        raise ValueError(
+            "compare(secret=True): a secret key protects the saved model, but the runs of a grid save no model. Give "
+            "the values to try as tune= instead of grid=."
+        )
     for name, probe in {"audit": audit, "invert": inversion}.items():
         if name in cell.probes and cell.grid:
-            raise ValueError(f"compare({name}=...): runs of a grid have no summary. Write tune= for grid=.")
+            raise ValueError(
+                f"compare({name}=...): this result is stored in the summary of a run, but the runs of a grid have no "
+                "summary. Give the values to try as tune= instead of grid=."
+            )
         if name in cell.probes:
             probe.check(cell)
     return cell
@@ -76,10 +94,16 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
 def _check_one_clock(cell: Cell) -> None:
     """Refuses any other source of time in a cell that gets a fleet."""
     if cell.clock is not None:
-        raise ValueError(f"compare(clock=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
+        raise ValueError(
+            "compare(clock=...): the clock and a fleet, which options such as deadline also imply, would both simulate "
+            f"the time of {cell.label}. Leave one of them out."
+        )
     cell.workload.check_fleet(cell.label)
     if "duration" in cell.given:
-        raise ValueError(f"compare(duration=...): a fleet simulates the time of {cell.label}. Leave one of them out.")
+        raise ValueError(
+            "compare(duration=...): duration and a fleet, which options such as deadline also imply, would both "
+            f"simulate the time of {cell.label}. Leave one of them out."
+        )
 
 
 def _probes(options: Values) -> Values:

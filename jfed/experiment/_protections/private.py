@@ -67,8 +67,8 @@ def budget_of(given: Any) -> privacy.Budget | None:
     budget = registry.made("privacy", given, {}) if isinstance(given, str) else given
     if not isinstance(budget, privacy.Budget):
         raise ValueError(
-            f"compare(privacy={given!r}): it needs a unit beside epsilon. Write central:8 for clients, or example:8; "
-            "`jfed list privacy` has all."
+            f"compare(privacy={given!r}): a privacy budget needs a unit of protection as well as epsilon. Write "
+            "'central:8' for user-level DP or 'example:8' for example-level DP; `jfed list privacy` lists all choices."
         )
     return _without_default_norm(budget)
 

@@ -38,5 +38,8 @@ def _words(run: report.Run) -> list[int]:
                 run.checkpoints.chmod(0o700)
         _files.write(path, json.dumps({"key": _secrets.fresh().tolist()}))
     elif not path.exists():
-        raise ValueError(f"compare(secret=True): {path} is missing. Put it back, or delete {run.folder} to start anew.")
+        raise ValueError(
+            f"compare(secret=True): the run cannot resume, since its secret key {path} is missing. Restore that file, "
+            f"or delete {run.folder} to train the run from the start."
+        )
     return _files.read_json(path)["key"]

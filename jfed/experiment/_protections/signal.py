@@ -31,9 +31,12 @@ def check(cell: Cell, numbers: int) -> None:
         times = math.ceil((_MARGIN * excess(cohort)) ** (2 if private.budget.kind == "local" else 1))
         counts = {name: x for name, x in cell.system.values.items() if name in ("first", "secure_sum")}
         counts |= {"cohort": cohort, "num_clients": num_clients}
-        fix = "It needs " + " and ".join(f"{name}={times * count}" for name, count in counts.items())
+        fix = "Give a larger population, with " + " and ".join(
+            f"{name}={times * count}" for name, count in counts.items()
+        )
     messages.warn(
         messages.DoubtfulTraining,
-        f"compare(privacy={str(private.budget)!r}): its noise leaves {cell.label} hardly any signal",
+        f"compare(privacy={str(private.budget)!r}): the DP noise is so large that it leaves {cell.label} hardly any "
+        "signal to learn from",
         f"{fix}, or a larger epsilon",
     )

@@ -62,8 +62,9 @@ class System:
         declaration = _declaration.of(algorithm)
         if declaration.clock is not None:
             raise ValueError(
-                f"compare({min(self.values)}=...): a method already simulates time by systems.clocked. Remove "
-                "that wrapper, or this option."
+                f"compare({min(self.values)}=...): this option simulates devices, but one of the methods already "
+                "simulates time with systems.clocked. Remove systems.clocked from that method, or leave out this "
+                "option."
             )
         steps = getattr(declaration.parts.work or values["work"], "steps", None)
         clocked = systems.clocked(
@@ -109,7 +110,10 @@ def system(label: str, options: Values, workload: Workload, *, is_sampled: bool,
         supplied = {"num_clients": num_clients, "count_flops": lambda: _flops_of_example(workload)}
         fleet = once(("fleet", given, workload), lambda: registry.made("fleet", given, supplied))
     if not isinstance(fleet, systems.Fleet) or {np.size(x) for x in fleet} - {1, num_clients}:
-        raise ValueError(f"compare(fleet=...): it must be a systems.Fleet of {num_clients} devices. Give phones.")
+        raise ValueError(
+            f"compare(fleet=...): it must be a systems.Fleet of {num_clients} devices, one for each client. Give such "
+            "a fleet, or a name such as fleet='phones'."
+        )
     available, sends = (
         once((name, values.get(name)), lambda name=name: _condition(name, values.get(name)))
         for name in ("train_when", "send_when")
@@ -121,7 +125,10 @@ def _flops_of_example(workload: Workload) -> float:
     """The FLOPs of the matrix products, convolutions and attention that one more example adds to a gradient."""
     key, examples = jax.random.key(0), workload.clients.first_examples()
     if _linked.store_of(examples) is not None:
-        raise ValueError("compare(fleet): the work of an example depends on its graph. Give a number, as in work=0.1.")
+        raise ValueError(
+            "compare(fleet): work=model cannot count the FLOPs of one example, since they depend on the graph. Give "
+            "the cost of an example relative to MobileNetV2, as in fleet='phones:work=0.1'."
+        )
     params = jax.eval_shape(workload.model.init, key)
     of_loss: Callable = gradients.of_loss(workload.loss)
 
@@ -141,15 +148,23 @@ def _check(label: str, values: Values) -> None:
         fix = "give the number of updates, such as 100"
         _validate.whole_number("compare", name, values[name], fix, low=2 if name == "secure_sum" else 1)
     if "deadline" in values:
-        _validate.positive("compare", "deadline", values["deadline"], "give the seconds of a round")
+        _validate.positive(
+            "compare", "deadline", values["deadline"], "give the simulated seconds that a round may last, such as 60"
+        )
     if values.get("unfinished", "lost") not in ("lost", "sent"):
-        raise ValueError(f"compare(unfinished={values['unfinished']!r}): choose lost or sent.")
+        raise ValueError(
+            f"compare(unfinished={values['unfinished']!r}): it must be 'lost', which drops the work of a client that "
+            "has to stop, or 'sent', which sends the partial update."
+        )
     if "unfinished" in values and not values.keys() & {"deadline", "train_when"}:
-        raise ValueError("compare(unfinished=...): every client finishes. Give a deadline or train_when too.")
+        raise ValueError(
+            "compare(unfinished=...): this option has no effect, since every client finishes its training. Give "
+            "deadline or train_when too, or leave out unfinished."
+        )
     if values.get("first", np.inf) < values.get("secure_sum", 0):
         raise ValueError(
             f"compare(first={values['first']}): a round of {label} would end before it has the {values['secure_sum']} "
-            "updates of secure_sum. Raise it, or lower that."
+            "updates that secure_sum requires. Raise first, or lower secure_sum."
         )
 
 
@@ -157,5 +172,8 @@ def _condition(name: str, given: Any) -> systems.Available | None:
     if given is None or callable(given):
         return given
     if not isinstance(given, str):
-        raise ValueError(f"compare({name}={given!r}): this is no condition. Give a name, such as charging+wifi.")
+        raise ValueError(
+            f"compare({name}={given!r}): this value is not a condition on devices. Give the name of a condition, such "
+            "as 'charging' or 'charging+wifi'."
+        )
     return fleets.all_of([registry.made("condition", part, {}) for part in _spelling.parts_of(given)])

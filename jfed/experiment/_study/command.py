@@ -63,7 +63,10 @@ def arguments_in(config: str | os.PathLike) -> Values:
     """The arguments of `compare` in the file of a study."""
     documents = _config.read(config, _is_option)
     if len(documents) > 1 or "experiments" in documents[0] or not documents[0].get("methods"):
-        raise ValueError(f"--config {config}: a study is one comparison. Give a file with one list of `methods`.")
+        raise ValueError(
+            f"--config {config}: the file of a study must describe exactly one comparison. Give a file with one list "
+            "of `methods` and no `experiments`."
+        )
     return _repeat.arguments({name: x for name, x in documents[0].items() if name not in terms.OF_TABLE})
 
 
@@ -73,7 +76,10 @@ def site_of(
     """The site of a name; the other arguments are those of `jfed site`."""
     arguments = arguments_in(config)
     if test and not isinstance(arguments.get("test"), dict):
-        raise ValueError(f"site(--test {test}): the study names no test files. List them under `test` on all machines.")
+        raise ValueError(
+            f"site(--test {test}): --test replaces this site's test file, but the study's configuration lists no test "
+            "files. List a file for each site under `test` on all machines, or leave out --test."
+        )
     for option, file in (("train", data), ("test", test)):
         if file:
             files = terms.files_of(arguments[option])

@@ -30,17 +30,23 @@ def serving(design: Design, options: Values, target: Target) -> Iterator[Any]:
     if hasattr(listen, "planned"):  # a site plans its own cells
         yield listen
         return
-    _validate.positive("compare", "timeout", timeout, "600 seconds is the default")
+    _validate.positive("compare", "timeout", timeout, "give the seconds to wait for the sites, such as 600")
     if target.folder is None:
-        raise ValueError("compare(listen=..., out=None): a server that restarts must find its run. Give `out`.")
+        raise ValueError(
+            "compare(listen=..., out=None): a deployed study needs a folder, so that the server can resume after a "
+            "restart. Give a folder as `out`."
+        )
     cells = [_folder.read_cell(plan.folder) for plan in _folder.read_index(target.folder)[0]]
     if any(cell is not None and "sites" not in cell.config for cell in cells):
-        raise ValueError(f"compare(listen=..., out={target.folder}): it holds a simulation. Give another `out`.")
+        raise ValueError(
+            f"compare(listen=..., out={target.folder}): a deployed study cannot continue in this folder, since it "
+            "holds a simulation. Give another folder as `out`."
+        )
     names, declared = list(terms.files_of(options["train"])), first_exchange.declared_by(design, options)
     if declared is None and terms.is_private(design):
         raise ValueError(
-            "compare(listen=..., privacy=...): the budget would not cover the categories and moments that sites send "
-            "for the encoding. Give public_data=FILE, a table with the same columns."
+            "compare(listen=..., privacy=...): to encode the columns, the sites would send their categories, means and "
+            "variances without DP noise. Give public_data=FILE, a public table with the same columns."
         )
     if hasattr(listen, "exchange"):
         yield Sites(listen, names, target.folder, timeout, declared)
@@ -66,7 +72,9 @@ def address_of(where: str, text: Any) -> tuple[str, int]:
     """Reads `host:port`."""
     host, _, port = str(text).rpartition(":")
     if not (host and port.isdecimal() and 0 < int(port) < 2**16):
-        raise ValueError(f"{where}={text!r}): give a host and a port, as in 127.0.0.1:5005.")
+        raise ValueError(
+            f"{where}={text!r}): this is not a valid address. Give a host and a port, as in 127.0.0.1:5005."
+        )
     return host.strip("[]"), int(port)
 
 
@@ -77,8 +85,8 @@ def _key(credentials: str | os.PathLike | None) -> bytes:
     key = os.environ.get(KEY, "").encode()
     if len(key) < _SHORTEST_KEY:
         raise ValueError(
-            f"the sites of a study must prove who they are. Give --credentials FOLDER, or set {KEY} to the same secret "
-            f"of at least {_SHORTEST_KEY} characters on all machines."
+            "the server and the sites of a study must authenticate each other. Give --credentials FOLDER with TLS "
+            f"certificates, or set {KEY} to the same secret of at least {_SHORTEST_KEY} characters on all machines."
         )
     messages.note("Messages are not encrypted, and any site can join as another. Give --credentials FOLDER for TLS.")
     return key
@@ -91,5 +99,8 @@ def _files_of(credentials: str | os.PathLike, name: str) -> tuple[Path, Path]:
 def _file(credentials: str | os.PathLike, name: str) -> Path:
     path = _files.located(credentials) / name
     if not path.is_file():
-        raise ValueError(f"--credentials {credentials}: it has no {name}. The page on deployment shows how to make it.")
+        raise ValueError(
+            f"--credentials {credentials}: this folder has no file {name}. Copy the file there, or create it with the "
+            "openssl commands in docs/deployment.md."
+        )
     return path

@@ -38,9 +38,14 @@ def reader_options(options: Values) -> Values:
         {name: options.get(name) for name in of_reader("table") if name not in ("task", "download")}
     )
     if "label" not in own:
-        raise ValueError("compare(listen=...): name the column to predict, as in label=COLUMN.")
+        raise ValueError(
+            "compare(listen=...): the study does not say which column to predict. Name that column, as in label=COLUMN."
+        )
     if "client" in own:
-        raise ValueError(f"compare(client={own['client']!r}): each site is a client. Name that column in leave_out.")
+        raise ValueError(
+            f"compare(client={own['client']!r}): in a deployed study each site is one client, so no column can name "
+            "the clients. Remove `client`, and list that column in leave_out."
+        )
     return own
 
 
@@ -62,7 +67,10 @@ def declared_by(design: Design, options: Values) -> Encoding | None:
     if public is None:
         return None
     if not isinstance(public, str | os.PathLike) or public == "test":
-        raise ValueError("compare(listen=..., public_data=...): the test rows stay at the sites. Give a file.")
+        raise ValueError(
+            "compare(listen=..., public_data=...): in a deployed study, public_data must be a file at the server, "
+            "since the test rows stay at the sites. Give the path of a public table."
+        )
     table = data.read_table(public, **reader_options(options))
     whole = tables.as_data(table, None, options.get("task"), by_client=False)
     return _encoding_of(whole)._replace(scaling=agreement.scaling([agreement.moments(whole.train, whole.kind)], [1]))
@@ -84,7 +92,10 @@ def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, reading
     rows, test_rows = ([int(own[name]) for own in described] for name in ("rows", "test_rows"))
     if any(test_rows) and not all(test_rows):
         having, lacking = sites[int(np.argmax(test_rows))], sites[test_rows.index(0)]
-        raise ValueError(f"site {having!r} has a test file, and site {lacking!r} has none. Give all sites one `test`.")
+        raise ValueError(
+            f"site {having!r} has a test file, but site {lacking!r} has none. Use the same `test` in the configuration "
+            "of all sites: either a share, or a file for each site."
+        )
     encoding = declared
     if encoding is None:
         summaries = {site: own["summary"] for site, own in zip(sites, described, strict=True)}

@@ -73,7 +73,10 @@ class Sites:
         share = options["test"] if isinstance(options["test"], float) else None
         if bool(self.agreement.test_rows) != (share is None):
             theirs = "a test file each" if self.agreement.test_rows else "no test files"
-            raise ValueError(f"compare(test=...): the sites have {theirs}. Give the same `test` on all machines.")
+            raise ValueError(
+                f"compare(test=...): the sites have {theirs}, which does not match the server's `test`. Give the same "
+                "`test` on all machines."
+            )
         return self.agreement.placeholders(share, self)
 
     def planned(self, cells: Sequence[Cell], seeds: int) -> None:
@@ -89,7 +92,9 @@ class Sites:
         self._header = self._header_of(cell, seed)
         if self._file.exists():
             answers = self._gathered(wire.PREPARE, self._header, [])
-            self._warn_of_absent(answers, "it does not train until it is back", "Run `jfed site` there")
+            self._warn_of_absent(
+                answers, "the study trains without this site until it is back", "Run `jfed site` on that site's machine"
+            )
             self._check_scores(cell, answers)
         else:
             self._check_scores(cell, dict(enumerate(self._ask_all(wire.PREPARE, self._header))))
@@ -135,7 +140,11 @@ class Sites:
         assert algorithm.personal is not None
         places = states.places_tested(algorithm, functools.partial(_of_first_client, algorithm.personal), state)
         answers = self._with_state(wire.KEEP, {}, algorithm, state, places)
-        self._warn_of_absent(answers, "it has no personal model of the round that the table reports", "Train anew")
+        self._warn_of_absent(
+            answers,
+            "it has not saved its personal model of the round that the table reports",
+            "To get that model, run the study again with another `out` while the site is connected",
+        )
 
     def deliver(self, cell: Cell, folder: Path, seeds: int) -> None:
         """Sends the global model of each run in the folder of a cell to all sites, unless they keep personal ones."""
@@ -143,7 +152,11 @@ class Sites:
             arrays = kept.read_global(seed_folder(folder, seed) / kept.FILE)
             header = self._header_of(cell, seed) | {"paths": list(arrays)}
             answers = self._gathered(wire.KEEP, header, [np.asarray(x) for x in arrays.values()])
-            self._warn_of_absent(answers, "it has no final model", "Run the same two commands again")
+            self._warn_of_absent(
+                answers,
+                "it has no final model",
+                "To deliver the model, run the same `jfed compare` and `jfed site` commands again",
+            )
 
     def _only_checks(self) -> bool:
         """Whether an evaluation is traced, or called before any run, as that of a round in Python is."""
@@ -154,12 +167,16 @@ class Sites:
         private = [self.names[i] for i, answer in sorted(answers.items()) if answer.get("shares_scores") is False]
         if private == self.names and (cell.stop or cell.clients.validate):
             raise ValueError(
-                "compare(listen=...): all sites keep their scores to themselves, so none can choose a round. Leave out "
-                "patience, stop and result."
+                "compare(listen=...): all sites run with --private-scores, so the server has no scores by which to "
+                "stop or to choose a round. Leave out the options patience, stop and result, or let a site share its "
+                "scores."
             )
         if private:
-            what = f"compare(listen=...): the table has no scores of {_listed(private)}, also in its means"
-            messages.warn(messages.Notice, what, "Without --private-scores a site sends them")
+            what = (
+                "compare(listen=...): because of --private-scores, the table and its means include no scores of "
+                f"{_listed(private)}"
+            )
+            messages.warn(messages.Notice, what, "To include a site's scores, run that site without --private-scores")
 
     def _header_of(self, cell: Cell, seed: int) -> Json:
         run = {"method": cell.label, "setting": cell.setting, "seed": seed}
@@ -170,15 +187,24 @@ class Sites:
         try:
             stored = agreement.from_json(_files.read_json(self._file))
         except _files.MISFIT as error:
-            raise ValueError(f"{self._file} is damaged ({error!r}). Delete it; the sites then agree again.") from None
+            raise ValueError(
+                f"{self._file} is damaged ({error!r}). Delete it, and the server will ask the sites for their columns "
+                "and sizes again."
+            ) from None
         if stored.sites != self.names:
-            raise ValueError(f"compare(data): the study began with the sites {stored.sites}. Give another `out`.")
+            raise ValueError(
+                f"compare(data): the study began with the sites {stored.sites}, and its sites cannot change. List "
+                "those sites, or give another `out` to begin a new study."
+            )
         changed = [name for name, value in reading.items() if stored.reading.get(name) != value]
         began_with = first_exchange.Encoding(stored.rules, stored.task, stored.scaling) if stored.is_declared else None
         if json.dumps(began_with) != json.dumps(self._declared):
-            changed.append("declared encoding")
+            changed.append("encoding from public_data or start_from")
         if changed:
-            raise ValueError(f"compare(listen=...): the study began with another {changed[0]}. Give another `out`.")
+            raise ValueError(
+                f"compare(listen=...): the study began with another {changed[0]}, which cannot change during a study. "
+                "Restore the earlier value, or give another `out` to begin a new study."
+            )
         return stored
 
     def _scores(
@@ -186,7 +212,11 @@ class Sites:
     ) -> Means:
         """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
         answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, algorithm, state, places)
-        self._warn_of_absent(answers, "an evaluation lacks its scores", "Compare rounds by the columns of single sites")
+        self._warn_of_absent(
+            answers,
+            "one evaluation lacks this site's scores",
+            "The means of different rounds then cover different sites, so compare rounds by each site's own column",
+        )
         self._warn_of_missed_rounds()
         for client, own in answers.items():
             if own and (undefined := [name for name in metrics if np.isnan(own.get(name, 0.0))]):
@@ -207,12 +237,14 @@ class Sites:
         """The answers of all sites; raises a `ValueError` if one refuses or does not come."""
         answers = self._waited_for(work, header, [])
         if refusals := self._dismissed(answers):
-            others = f" {len(refusals) - 1} more refuse too, and say why." * (len(refusals) > 1)
+            others = f" {len(refusals) - 1} more of the sites refused too; their own logs say why." * (
+                len(refusals) > 1
+            )
             raise ValueError(refusals[0] + others)
         if absent := [name for i, name in enumerate(self.names) if i not in answers]:
             raise ValueError(
-                f"compare(listen=...): {_listed(absent)} did not join within {self._timeout:g} seconds. Run "
-                "`jfed site` there, or raise timeout."
+                f"compare(listen=...): {_listed(absent)} did not join within {self._timeout:g} seconds. Run `jfed "
+                "site` at each missing site, or raise `timeout`."
             )
         return [answers[i] for i in range(len(self.names))]
 
@@ -220,7 +252,7 @@ class Sites:
         """The answers of the sites that come in time, with a warning for each that refuses."""
         answers = self._waited_for(work, header, arrays)
         for refusal in self._dismissed(answers):
-            messages.warn(messages.DoubtfulTraining, refusal.rstrip("."), "The study goes on without it")
+            messages.warn(messages.DoubtfulTraining, refusal.rstrip("."), "The study goes on without this site")
         return answers
 
     def _warn_of_absent(self, answers: Mapping[int, Json], result: str, fix: str) -> None:
@@ -233,15 +265,17 @@ class Sites:
         """Names each site without which a round of this run has trained, since nothing else in the folder does."""
         nodes: Any = _marks.of(self.client_map).nodes
         for client in sorted(nodes.session.asker.passed_over):
-            what = f"compare(listen=...): site {self.names[client]!r} missed some rounds, which trained without it"
-            messages.warn(messages.DoubtfulTraining, what, "The column `reports` counts the sites that answered")
+            what = f"compare(listen=...): site {self.names[client]!r} missed some rounds, which ran without its data"
+            messages.warn(
+                messages.DoubtfulTraining, what, "The column `reports` shows how many sites answered in each round"
+            )
 
     def _warn_of_undefined(self, client: int, metrics: list[str], *, is_empty: bool) -> None:
         """Says why a site has no score, unless its model has diverged, which the table says."""
         if is_empty or "loss" not in metrics:
             why = "no rows" if is_empty else "too few classes among its rows"
             what = f"compare(listen=...): site {self.names[client]!r} has no {metrics[0]}, since it has {why} to score"
-            messages.warn(messages.DoubtfulData, what, "The mean over sites leaves it out")
+            messages.warn(messages.DoubtfulData, what, "The mean of this metric over the sites leaves this site out")
 
     def _waited_for(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
         """Asks until all sites have answered, one has refused before the study has begun, or the time is up."""

@@ -47,7 +47,10 @@ class Site:
         """Reads the site's table; `arguments` are those of `compare`, with its own files among those of the sites."""
         self._files = terms.files_of(arguments["train"])
         if name not in self._files:
-            raise ValueError(f"site({name!r}): the study has the sites {', '.join(self._files)}. Give one of them.")
+            raise ValueError(
+                f"site({name!r}): the study has no site of this name. Give one of its sites as --name: "
+                f"{', '.join(self._files)}."
+            )
         self.name, self.client = name, list(self._files).index(name)
         self._arguments, self._folder, self._shares_scores = arguments, folder, shares_scores
         test, options = arguments.get("test"), first_exchange.reader_options(arguments)
@@ -58,7 +61,10 @@ class Site:
         self.rows = self._summary["rows"]
         self._test_rows = 0 if self._test_file is None else _sites.summary(self._test_file, **options)["rows"]
         if self.rows + self._test_rows > agreement.MOST_ROWS:
-            raise ValueError(f"site {name!r}: it has more than {agreement.MOST_ROWS:,} rows. Make it several sites.")
+            raise ValueError(
+                f"site {name!r}: it has more than {agreement.MOST_ROWS:,} rows, which is the limit for one site. Split "
+                "its table among several sites."
+            )
         self._is_private = terms.is_private(_design.design(arguments["methods"], arguments.get("settings"), arguments))
         self._plan: Plan | None = None
         self._run: tuple[bytes, Run] | None = None  # the last one, with what its requests have declared
@@ -73,7 +79,10 @@ class Site:
         """
         header = wire.first_of(request.arrays)
         if header is None:
-            raise ValueError(f"site {self.name!r}: its server runs no study of this version of jfed. Install the same.")
+            raise ValueError(
+                f"site {self.name!r}: the server's request is not that of a study in this version of jfed. Install the "
+                "same version of jfed on all machines, and start the server with `jfed compare --listen`."
+            )
         arrays = list(request.arrays[1:])
         if request.work == wire.TELL:
             return [wire.packed(self._told(header))]
@@ -127,7 +136,10 @@ class Site:
         parts = {"test": run.tests.main} | {name: tests.main for name, tests in run.tests.beside.items()}
         part = next((name for name, one in parts.items() if agreement.name_of(one) == header["part"]), None)
         if part is None:
-            raise ValueError(f"site {self.name!r}: the server holds out other rows. Install the same jfed and numpy.")
+            raise ValueError(
+                f"site {self.name!r}: the server and this site disagree on which rows are held out for testing. "
+                "Install the same versions of jfed and numpy on all machines."
+            )
         with self.compiling():
             state = run.state(header["places"], arrays)
             tests = run.tests._replace(main=run.own(parts[part]))
@@ -173,12 +185,15 @@ class Site:
             return self._plan
         self._check_sites(agreed.sites)
         if differences := terms.differences(agreed.reading, self._reading):
-            raise ValueError(f"{'; '.join(differences)}. Use the same study on both sides.")
+            raise ValueError(
+                f"{'; '.join(differences)}. Use the same configuration file at the server and at this site."
+            )
         sizes = agreed.rows[self.client], agreed.test_rows[self.client] if agreed.test_rows else 0
         if sizes != (self.rows, self._test_rows):
             raise ValueError(
-                f"the study began with {sizes[0]} rows of its table and {sizes[1]} of a test file, and now it has "
-                f"{self.rows} and {self._test_rows}. Give the same files, or begin a new study with another `out`."
+                f"the study began with {sizes[0]} rows in this site's table and {sizes[1]} in its test file, but now "
+                f"there are {self.rows} and {self._test_rows}. Restore the original files, or begin a new study with "
+                "another `out` at the server."
             )
         self._plan = Plan(agreed, self._arguments)
         return self._plan
@@ -189,10 +204,13 @@ class Site:
         if cell is None or not 0 <= seed < plan.seeds:
             own = f"{', '.join(one.title for one in plan.cells)} with seeds={plan.seeds}"
             raise ValueError(
-                f"the server runs seed {seed} of {asked['method']}, and this site has {own}. Use one file."
+                f"the server runs seed {seed} of {asked['method']}, and this site has {own} in its configuration. Use "
+                "the same configuration file at the server and at this site."
             )
         if differences := terms.differences(of_server, terms.declared(cell)):
-            raise ValueError(f"{'; '.join(differences)}. Use the same study on both sides.")
+            raise ValueError(
+                f"{'; '.join(differences)}. Use the same configuration file at the server and at this site."
+            )
         folder = self._folder
         if len(cells) * plan.seeds > 1:
             folder = _folder.folders_of(self._folder, plan.cells, [])[plan.cells.index(cell)] / f"seed_{seed}"
@@ -226,11 +244,15 @@ class Site:
     def _read(self, file: Any, rules: Rules, task: str) -> Tree:
         withheld = {*map(_cells.folded, self._reading["leave_out"])}
         if rules.label != self._reading["label"] or withheld & {*map(_cells.folded, rules.columns)}:
-            raise ValueError("the server's encoding has another label, or a column of leave_out. Declare one without.")
+            raise ValueError(
+                "the server's encoding predicts another label, or uses a column that this site lists in leave_out. Use "
+                "the same label and leave_out on all machines, and a start_from model that was trained with these."
+            )
         present = {_cells.folded(name) for name in _sites.header(file, label=rules.label, **self._form)}
         if absent := [name for name in (rules.label, *rules.columns) if _cells.folded(name) not in present]:
             raise ValueError(
-                f"{file} lacks the column {absent[0]!r}. Write its name alike, or add it with empty cells."
+                f"{file} lacks the column {absent[0]!r}, which the study uses. Rename the column if the file spells it "
+                "differently, or add it with empty cells."
             )
         try:
             examples = data.read_table(file, like=rules, **self._form).examples
@@ -238,7 +260,10 @@ class Site:
             if not self._is_private:
                 raise
             messages.note(str(error))  # which may quote a cell, and so stays here
-            raise ValueError("its table does not fit the declared encoding. Its own log says where.") from None
+            raise ValueError(
+                "its table does not fit the columns and classes of the server's public_data or start_from. For "
+                "privacy, only the site's own log shows the details; correct the table there."
+            ) from None
         return examples | {"y": examples["y"].astype(np.float32 if task == "regression" else np.int32)}
 
     def _check_unchanged(self, study: str, examples: Tree) -> None:
@@ -247,19 +272,22 @@ class Site:
         stored = _files.read_json(file) if file.exists() else None
         if isinstance(stored, dict) and stored.get("study") == study and stored != now:
             raise ValueError(
-                "its rows or their order have changed since the study began. Give the same files, or begin a new study "
-                "with another `out` at the server."
+                "its rows or their order have changed since the study began. Restore the original files, or begin a "
+                "new study with another `out` at the server."
             )
         if stored != now:
             _files.write(file, json.dumps(now))
 
     def _check_sites(self, of_server: Sequence[str]) -> None:
         if list(of_server) != list(self._files):
-            raise ValueError(f"the sites are {of_server} at the server and {list(self._files)} here. Use one file.")
+            raise ValueError(
+                f"the sites are {of_server} at the server and {list(self._files)} here. Use the same configuration "
+                "file on all machines."
+            )
 
     def _check_may_describe(self) -> None:
         if self._is_private:
             raise ValueError(
-                "its study has a privacy budget, which would not cover categories and moments. Give the server the "
-                "same `privacy`, and public_data=FILE."
+                "its study has a privacy budget, but the server asks for the categories, means and variances of its "
+                "columns without DP noise. Give the server the same `privacy`, and public_data=FILE."
             )

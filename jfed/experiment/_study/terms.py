@@ -46,8 +46,8 @@ def files_of(source: Any) -> dict[str, Any]:
     splits = _site_files.splits_of(source) if tables.are_several(source) else {}
     if splits.keys() != {"train"} or not isinstance(splits["train"], dict):
         raise ValueError(
-            "a study needs the names of its sites. List their files under `data`, and any test files under `test`, as "
-            "in data: {north: north.csv, south: south.csv}."
+            "a study needs the names of its sites. List each site's file under `data`, as in data: "
+            "{north: north.csv, south: south.csv}, and any test files likewise under `test`."
         )
     return splits["train"]
 
@@ -57,15 +57,30 @@ def check_options(design: Design, options: Values) -> None:
     for level in (options, *design.levels):
         for name in (*_NEEDS_ALL_ROWS, "tune", "grid"):
             if level.get(name) not in (None, False, {}):
-                raise ValueError(f"compare(listen=..., {name}=...): only a simulation has it. Leave one of them out.")
+                raise ValueError(
+                    f"compare(listen=..., {name}=...): only a simulation supports this option, not a deployed study. "
+                    f"Leave out {name}, or leave out listen to simulate the study."
+                )
         if level.get("tests", "clients") not in ("clients", ["clients"]):
-            raise ValueError("compare(listen=..., tests=...): each site tests on its own rows. Leave out tests.")
+            raise ValueError(
+                "compare(listen=..., tests=...): a deployed study cannot use further test sets, since each site tests "
+                "only on its own rows. Leave out `tests`."
+            )
         if not isinstance(level.get("validation", 0.1), float):
-            raise ValueError("compare(listen=..., validation=...): sites validate on a share of their rows, as 0.1.")
+            raise ValueError(
+                "compare(listen=..., validation=...): in a deployed study, each site validates on a share of its own "
+                "rows. Give that share, as in validation=0.1."
+            )
     if any(level.keys() & {"train", "test"} for level in design.levels[1:]):
-        raise ValueError("compare(listen=...): a study has one data set. Give data and test once, for all methods.")
+        raise ValueError(
+            "compare(listen=...): a deployed study has only one data set, but a method or a setting has its own data "
+            "or test. Give data and test once, for all methods."
+        )
     if options.get("keep_models") is False:
-        raise ValueError("compare(listen=..., keep_models=False): the sites get the kept model. Leave it out.")
+        raise ValueError(
+            "compare(listen=..., keep_models=False): a deployed study must keep its final model, since the server "
+            "sends it to the sites. Leave out keep_models."
+        )
     if not isinstance(options["test"], float | Mapping | str | os.PathLike):
         raise ValueError(
             "compare(listen=...): each site needs test rows. Give test=0.2 to hold out that share, or a file for "
@@ -82,8 +97,8 @@ def check_runs(cells: Sequence[Cell], seeds: int) -> None:
     """Refuses several runs that would each spend a site's privacy budget."""
     if any(cell.private is not None for cell in cells) and len(cells) * seeds > 1:
         raise ValueError(
-            f"compare(listen=..., privacy=...): the budget covers one run, and this study has {len(cells) * seeds}. "
-            "Give one method, one setting and seeds=1."
+            f"compare(listen=..., privacy=...): the budget covers one run, but this study has {len(cells) * seeds} "
+            "runs, each of which would spend it again. Give one method, one setting and seeds=1."
         )
 
 
@@ -91,7 +106,10 @@ def check_methods(cells: Sequence[Cell]) -> None:
     """Refuses a method that has no server, or whose server would read placeholders."""
     for cell in cells:
         if reason := _obstacle(cell):
-            raise ValueError(f"compare(listen=...): {cell.label} {reason}. Leave it out, or simulate the study.")
+            raise ValueError(
+                f"compare(listen=...): {cell.label} {reason}, so it cannot run in a deployed study. Leave out this "
+                "method, or leave out listen to simulate the study."
+            )
 
 
 def _obstacle(cell: Cell) -> str:
@@ -102,7 +120,7 @@ def _obstacle(cell: Cell) -> str:
     if cell.declared.before_test is not None or any(_by_name.takes(one) & {"train", "test"} for one in functions):
         return reads_rows
     if "client_map" not in _by_name.takes(cell.method):
-        return "takes no client_map, by which it would send its work to the sites"
+        return "takes no client_map, through which the server sends work to the sites"
     made, (population, _) = cell.made(), cell.clients.of_seed(0)
     if not _declaration.of(made.algorithm).has_server or cell.clients.pooled:
         return "has no server"

@@ -115,8 +115,9 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
             adapter = "from_nnx or from_linen" if flax.is_module(model) else "from_torch"
             has = _validate.shown(list(examples)) if isinstance(examples, Mapping) else f"a {type(examples).__name__}"
             raise ValueError(
-                f"compare(train): a module needs examples with the arrays 'x' and 'y', and these are {has}. Name them "
-                f"so, or for other inputs convert the module by models.{adapter}."
+                "compare(train): to convert a Flax or PyTorch module, compare needs examples in a dict with the arrays "
+                f"'x' and 'y', but got {has}. Name the arrays 'x' and 'y', or convert the module yourself with "
+                f"models.{adapter}."
             )
         x, y = frames.numbers(examples["x"]), examples["y"]
         plan = Blueprint(None, x.shape[1:], dtype=x.dtype.name)
@@ -127,7 +128,8 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
         return Blueprint()
     if not isinstance(examples, Mapping) or not {"x", "y"} <= examples.keys():
         raise ValueError(
-            f"compare(model={model!r}): a model by name needs examples {{'x': ..., 'y': ...}}; give a model."
+            f"compare(model={model!r}): a model that is given by name needs examples of the form "
+            "{'x': inputs, 'y': labels}. Give the examples in that form, or give a models.Model instead of a name."
         )
     x, y = frames.numbers(examples["x"]), examples["y"]
     has_several = isinstance(x, tuple | list | Mapping)
@@ -199,8 +201,8 @@ def built(
         converted[key] = model
     if not hasattr(model, "init"):
         raise ValueError(
-            f"compare(model): a {type(model).__name__} is no model of jfed; give a name such as 'two_nn', or wrap it "
-            "with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
+            f"compare(model): a {type(model).__name__} is not a jfed model. Give a name such as 'two_nn', or convert "
+            "the model with models.from_nnx, from_linen, from_equinox, from_torch or from_pair."
         )
     if plan.lora is not None:
         if isinstance(model, models.Pretrained) and "params" not in vars(model):  # none are loaded or drawn yet
@@ -242,8 +244,8 @@ def note_bytes(model: Any, train: Tree) -> None:
     x: Any = examples.get("x") if isinstance(examples, Mapping) else None
     if getattr(x, "ndim", 0) == 4 and x.dtype == np.uint8 and not scales_bytes(model):
         messages.note(
-            "The model gets the images as bytes from 0 to 255. Unless it scales them itself, give "
-            "standardise=True, or the model as models.standardised(model, 0.0, 1.0)."
+            "The model gets the images as bytes from 0 to 255. Unless the model scales them itself, give "
+            "standardise=True, or wrap it as models.standardised(model, 0.0, 1.0) to scale them to [0, 1]."
         )
 
 
@@ -311,7 +313,10 @@ def moments(train: Tree, *, of_windows: bool = False) -> tuple[np.ndarray, np.nd
         sums += centred.sum(0), np.square(centred).sum(0)
     offset, square = sums.reshape(2, -1, channels).mean(1) / len(rows)
     if not np.isfinite(square).all():
-        raise ValueError("compare(standardise=True): the inputs hold NaN or infinity; replace these values first.")
+        raise ValueError(
+            "compare(standardise=True): the inputs contain NaN or infinity, so they have no mean. Replace these values "
+            "first."
+        )
     scale = 255 if x.dtype == np.uint8 else 1
     deviation = np.sqrt(np.maximum(square - offset**2, 0))
     is_constant = deviation <= 1e-7 * np.abs(origin)
@@ -324,7 +329,10 @@ def _inputs(train: Tree) -> np.ndarray:
     x: Any = frames.numbers(examples.get("x")) if isinstance(examples, Mapping) else None
     if hasattr(x, "dtype") and (jnp.issubdtype(x.dtype, jnp.floating) or (x.dtype == np.uint8 and x.ndim > 2)):
         return np.asarray(x)
-    raise ValueError('compare(standardise=True): it needs an array "x" of floats, or of images as bytes; leave it out.')
+    raise ValueError(
+        "compare(standardise=True): only an array 'x' of floats or of uint8 images can be standardised. Convert 'x' to "
+        "floats, or leave out standardise."
+    )
 
 
 def _plain(plan: Blueprint, own_model: Any) -> Any:
@@ -370,7 +378,10 @@ def _named(name: str, plan: Blueprint) -> models.Model:
         return conv_net(shape, (32, 64), (512,), plan.outputs, groups=None)  # its layers, for images of any shape
     if function is models.mlp:
         if named or not all(map(_validate.is_whole, unnamed)):
-            raise ValueError(f"compare(model={name!r}): give the hidden layers' sizes without names, as in mlp:64,32.")
+            raise ValueError(
+                f"compare(model={name!r}): mlp takes only the sizes of its hidden layers, as whole numbers without "
+                "argument names. Write them as in mlp:64,32."
+            )
         return models.mlp(features, *(unnamed or [64]), plan.outputs)
     make = registry.maker("model", name, _sizes(plan) | USUAL.get(function, {}))
     model: Any = function if pytorch.is_module(function) else make()
@@ -385,8 +396,8 @@ def _for_several_inputs(name: str, plan: Blueprint) -> models.Model:
     """The model that a user's function makes; the data tell it only the number of its outputs."""
     if not _spelling.is_own(name):
         raise ValueError(
-            f"compare(model={name!r}): it takes one array, and 'x' has several inputs. Join the inputs into one array, "
-            "or give a model of your own, as in mine.py:net."
+            f"compare(model={name!r}): it takes one array, but the examples' 'x' has several inputs. Concatenate the "
+            "inputs into one array, or give a model of your own, as in mine.py:net."
         )
     function = registry.found("model", name).function
     sizes = {"num_classes": plan.outputs}
@@ -394,8 +405,8 @@ def _for_several_inputs(name: str, plan: Blueprint) -> models.Model:
     if flax.is_module(model) or pytorch.is_module(model):
         adapter = "from_nnx or from_linen" if flax.is_module(model) else "from_torch"
         raise ValueError(
-            f"compare(model={name!r}): a module is converted only if 'x' is one array. For several inputs, name a "
-            f"function that converts it by models.{adapter}."
+            f"compare(model={name!r}): compare converts a Flax or PyTorch module only if 'x' is one array, but 'x' has "
+            f"several inputs. Name a function that builds the module and converts it by models.{adapter}."
         )
     return model
 

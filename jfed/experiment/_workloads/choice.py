@@ -189,7 +189,10 @@ class Workloads:
         if str(options.get("hold_out")) != "each":
             return {"": {}}
         if isinstance(options["train"], graphs.Graph) and "num_clients" not in options:
-            raise ValueError("compare(hold_out='each'): the graph has no number of clients yet. Give num_clients.")
+            raise ValueError(
+                "compare(hold_out='each'): holding out each client in turn needs the number of clients, which is not "
+                "known before the graph is partitioned. Give num_clients."
+            )
         clients = examples.clients_of(self.with_partition(options))
         return {label_of(name): {"hold_out": name} for name in wrapping.domains(clients, self.data)}
 
@@ -319,7 +322,10 @@ class Workloads:
             workload = examples.workload(request)
         if odd := {name for name in parties.OPTIONS if request.options.get(name) is not None} - workload.reads:
             name = "vertical" if "embedding" in odd else f"{min(odd)}=..."
-            raise ValueError(f"compare({name}): it needs a table. Give data=adult, or a file and its `parties`.")
+            raise ValueError(
+                f"compare({name}): vertical federated learning needs a table whose columns are divided among parties. "
+                "Use the data set 'adult', or give a table's file together with `parties`."
+            )
         if at_server is not None:
             fields: Values = {"exposes": server_data.EXPOSES, "reads": workload.reads | {"server_data"}}
             workload = dataclasses.replace(workload, at_server=at_server, with_server_data=whole, **fields)
@@ -329,9 +335,15 @@ class Workloads:
         if request.data.timeline is not None:
             return online.workload(workload, request)
         if timeline.length_in(self._call) is not None:
-            raise ValueError("compare(online=...): it does not apply to a corpus or a deployed study. Leave it out.")
+            raise ValueError(
+                "compare(online=...): online learning does not apply to the corpus of a language model or to a "
+                "deployed study. Leave out online."
+            )
         if request.values.get("remember") is not None:
-            raise ValueError("compare(remember=...): it counts the periods of online learning. Give online too.")
+            raise ValueError(
+                "compare(remember=...): this option says how many periods of examples a client keeps in online "
+                "learning, and has no effect without it. Give online too, or leave out remember."
+            )
         workload = wrapping.in_scenario(workload, request)
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)
@@ -361,7 +373,10 @@ def _ready_made(request: Request) -> Workload:
     decided = [name for name in (*_OF_DATA_AND_MODEL[1:], "loss", "metrics") if options.get(name) is not None]
     if decided or request.named_metrics or request.protocol:
         name = decided[0] if decided else "metrics" if request.named_metrics else "protocol"
-        raise ValueError(f"compare({name}=...): the workload has decided it. Leave it out.")
+        raise ValueError(
+            f"compare({name}=...): the task that you gave as `train` has decided the data, model, loss and metrics "
+            f"already. Leave out {name}."
+        )
     return dataclasses.replace(workload, options=options | dict(workload.options))
 
 
@@ -378,7 +393,10 @@ def kept_model(blueprint: Blueprint, model: Any) -> Any:
     if model is None and blueprint.dimension is not None:
         model = convex.linear_model(blueprint.dimension)
     if model is None and blueprint.name is None:
-        raise ValueError("load_model(model=None): the comparison was given no name of a model; pass that model.")
+        raise ValueError(
+            "load_model(model=None): the comparison got its model as an object, not by name, so the folder cannot "
+            "rebuild it. Pass the same model as load_model(..., model=model)."
+        )
     model = blueprints.built(blueprint, model)
     if blueprint.features is not None:
         model = graph_features.with_preparation(model, graph_features.Preparation(**blueprint.features))

@@ -47,15 +47,15 @@ def adapted(scored: Scored, source: Data, y: Any) -> Scored:
 def _with_positive_class(name: str, metric: Metric, source: Data, y: Any) -> Metric:
     present = [one for one in np.unique(y).tolist() if one >= 0] if getattr(y, "ndim", 0) == 1 else []
     are_own_numbers = all(label == str(number) for number, label in enumerate(source.classes))
-    fix = "Label the positive class 1 and the other 0"
+    fix = "To choose the positive class, label it 1 and the other class 0"
     if len(present) == 2 and present[1] > 1 and are_own_numbers:
         found = f"labels are {present[0]} and {present[1]}, so {name} is a mean over both classes."
-        messages.note(f"The {found} {fix} for that of one class.")
+        messages.note(f"The {found} {fix}.")
         return metric._replace(text=f"{metric.text} Here the {found}")
     if len(source.classes) != 2 or _classes.spelling(source.classes[1]) == "1":
         return metric
     negative, positive = source.classes
-    found = f"compare: {name} is that of the label {positive}, not of {negative}"
+    found = f"compare: {name} treats the label {positive} as the positive class, not the label {negative}"
     if [*map(_classes.spelling, source.classes)] in (["1", "-1"], ["1", "0"]):
         messages.warn(messages.DoubtfulData, found, fix)
     elif _classes.spelling(negative) == "1":
@@ -70,7 +70,7 @@ def _with_background(name: str, metric: Metric, source: Data) -> Metric:
     if source.classes[0] != "0":
         messages.warn(
             messages.DoubtfulData,
-            f"compare: the masks have no value 0, so {name} leaves out {source.classes[0]} as the background",
-            "Give ignore=0 if no class is the background",
+            f"compare: the masks have no value 0, so {name} leaves out {source.classes[0]} as the background class",
+            "If no class is the background, give ignore=0, so that all classes count",
         )
     return metric

@@ -27,7 +27,10 @@ from jfed.experiment.options import OPTIONS, STANDARDISE, names
 from jfed.problems import Problem
 
 _AT_ONCE = 2**21  # examples, and parameters, of all clients that compute side by side
-_FIXED = "a problem is one fixed objective, without a test set. Leave it out."
+_FIXED = (
+    "this option does not apply to `problem`, which is one fixed objective with its own model and loss and no test "
+    "set. Leave out this option."
+)
 _DECIDED = ("model", "loss", "test", "validation", "metrics", "precision", "remat", *names("scenario"))
 _OF_PROBLEM = ("problem", "partition", "num_clients", *STANDARDISE)
 _DECIDE_RATE = {"epochs", "batch_size", "local_steps"}
@@ -44,7 +47,8 @@ class Convex(Workload):
     def pooled(self) -> NoReturn:
         """Refuses central training."""
         raise ValueError(
-            "compare(problem=...): pooled examples make another objective. Take compressed_gd, which is GD."
+            "compare(problem=...): centralised training would pool the clients' examples, which changes the problem's "
+            "objective. For a central baseline use compressed_gd, which is gradient descent if it has no compressor."
         )
 
     def defaults(self, declared: declare.Method) -> Values:
@@ -139,7 +143,10 @@ def workload(request: Request) -> Convex:
     options |= {"model": linear_model(dimension), "train": problem.population, "loss": problem.loss}
     plain = examples.workload(request._replace(options=options))
     return Convex(
-        exposes="the constants of a problem come from all clients without noise. Give a model in its place.",
+        exposes=(
+            "the constants of a problem, such as its smoothness, are computed on the data of all clients without "
+            "noise. Give `model` instead of `problem`."
+        ),
         clients=plain.clients,
         model=plain.model,
         loss=plain.loss,
@@ -218,13 +225,17 @@ def _problem(options: Values, source: Data) -> tuple[Problem, _Moments | None]:
     """The problem that the options name, and the moments by which its features are standardised."""
     named, train = options.get("problem"), options["train"]
     if not (isinstance(named, str | Problem) or callable(named)):
-        raise ValueError(f"compare(problem={named!r:.40}): all settings need one. Give a name, such as logistic.")
+        raise ValueError(
+            f"compare(problem={named!r:.40}): this value is not a problem, and if one setting has a problem, all "
+            "settings need one. Give each setting the name of a problem, such as 'logistic'."
+        )
     function = registry.found("problem", named).function if isinstance(named, str) else named
     takes_data = "clients" in _by_name.takes(function)
     unused = ["train", "partition", *STANDARDISE, *(["num_clients"] if isinstance(named, Problem) else [])]
     if not takes_data and (odd := [name for name in unused if options.get(name) is not None]):
         raise ValueError(
-            f"compare(problem=...): it has its own clients. Leave out {odd[0].replace('train', 'the data')}."
+            "compare(problem=...): this problem comes with its own clients and data. Leave out "
+            f"{odd[0].replace('train', 'the data')}."
         )
     if isinstance(named, Problem):
         return named, None
@@ -232,7 +243,10 @@ def _problem(options: Values, source: Data) -> tuple[Problem, _Moments | None]:
         num_clients = options.get("num_clients", OPTIONS["num_clients"].default)
         return registry.made("problem", named, {"num_clients": num_clients}), None
     if train is None:
-        raise ValueError(f"compare(problem={named!r}): it needs data. Give a LIBSVM file, or a name such as adult.")
+        raise ValueError(
+            f"compare(problem={named!r}): this problem needs data. Give a LIBSVM file or a name such as 'adult' as "
+            "`train` (--data)."
+        )
     is_chosen = options.keys() & {*STANDARDISE}
     options = {n: x for n, x in source.usual.items() if n not in STANDARDISE or not is_chosen} | options
     clients, moments = _clients(options), None
@@ -258,7 +272,10 @@ def _clients(options: Values) -> Population:
 def _standardised(clients: Population) -> tuple[Population, _Moments]:
     """Constant features stay as they are."""
     if "x" not in clients.examples:
-        raise ValueError("compare(standardise=True): sparse rows would become dense. Leave it out.")
+        raise ValueError(
+            "compare(standardise=True): standardising would make the problem's sparse features dense. Leave out "
+            "standardise."
+        )
     x = np.asarray(clients.examples["x"], np.float64)
     varies = np.ptp(x, 0) > 0
     mean, deviation = np.where(varies, x.mean(0), 0), np.where(varies, x.std(0), 1)

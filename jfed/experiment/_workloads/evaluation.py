@@ -158,8 +158,9 @@ def of_metrics(
             return means(state, examples, population)
         if length(examples) != length(rows.train.examples) + length(rows.test.examples) - 2:  # each has a spare row
             raise ValueError(
-                f"compare(hold_out=...): {declared.name} has no global model, so held-out clients adapt on their "
-                "examples, of which a change in `tests` leaves some out. Leave out that change or this method."
+                f"compare(hold_out=...): {declared.name} has no global model, so held-out clients must first adapt on "
+                "their own examples, but a change in `tests` removes some of these. Remove that change from `tests`, "
+                "or leave out this method."
             )
         train, test = (own._replace(examples=tree.take(examples, own.examples)) for own in rows)
         key = jax.random.key(0)
@@ -213,8 +214,8 @@ def _tested(algorithm: Algorithm, declared: declare.Method, values: Mapping[str,
     if _by_name.rests_on(declared, algorithms.feddf) and len(values.get("kinds", ())) == 1:
         return "global"  # all clients have the server's one model
     raise ValueError(
-        "compare(test): a method has personal models, or one for each cluster or architecture, which need each "
-        "client's own test examples; give test=0.2, to hold out that share of them."
+        "compare(test): one of the methods has personal models, or a model for each cluster or architecture, so each "
+        "client needs its own test examples. To hold out a share of each client's examples, give test=0.2."
     )
 
 

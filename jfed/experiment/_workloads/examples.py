@@ -114,16 +114,22 @@ def first_examples(train: Any) -> Any:
     """The examples or the population of seed 0."""
     if isinstance(train, data.Images | data.Table | str):
         raise ValueError(
-            "compare(train): a method's own data must be examples. Give a name, a file, images or a table to all "
-            "methods, or to a setting."
+            "compare(train): data that are given to a single method must be arrays of examples or a Population. Give a "
+            "data set's name, a file, images or a table to all methods, or to a setting."
         )
     if train is None:
-        raise ValueError("compare(train=None): there is nothing to train on; give examples, or a name such as 'mnist'.")
+        raise ValueError(
+            "compare(train=None): there is nothing to train on. Give examples, or the name of a data set such as "
+            "'mnist'."
+        )
     if not callable(train):
         return train
     population = train(0)
     if not isinstance(population, Population):
-        raise ValueError(f"compare(train): its function returned a {type(population).__name__}; return a Population.")
+        raise ValueError(
+            f"compare(train): the function that makes the clients returned a {type(population).__name__}. Make it "
+            "return a Population, as data.from_clients does."
+        )
     return population
 
 
@@ -138,17 +144,21 @@ def clients_of(options: Values) -> Clients:
     if isinstance(train, Population):
         if options.get("num_clients", len(train.size)) != len(train.size) or "partition" in options:
             raise ValueError(
-                f"compare(train): it has its {len(train.size)} clients already; leave out partition and num_clients, "
-                "or give plain examples."
+                f"compare(train): the data are already divided into {len(train.size)} clients. Leave out partition and "
+                "num_clients, or give the examples without clients."
             )
         number, partition = len(train.size), None
     elif partition is None:
-        raise ValueError("compare(partition=None): it has no value. Give one such as iid, or leave it out.")
-    _validate.at_least_one("compare", "num_clients", number, "100 is usual")
+        raise ValueError(
+            "compare(partition=None): the examples need a partition that divides them among the clients. Give one such "
+            "as 'iid', or leave out partition for the default."
+        )
+    _validate.at_least_one("compare", "num_clients", number, "give the number of clients, such as 100")
     for name, share in (("test", test), ("validation", options.get("validation"))):
         if isinstance(share, str | int | float) and not (isinstance(share, float) and 0 < share < 1):
             raise ValueError(
-                f"compare({name}={share}): a share of each client's examples lies in (0, 1); 0.2 is usual."
+                f"compare({name}={share}): for these data it must be a share of each client's examples that lies in "
+                f"(0, 1). Give a float such as {name}=0.2, or give the examples themselves."
             )
     return Clients(options["train"], test, number, partition, validation)
 

@@ -23,8 +23,8 @@ from jfed.experiment.protocols import OnGraph
 from jfed.graphs.partition import labels_of
 
 _PREPARED = (
-    "the saved model would hold statistics of the features of all nodes without noise. Prepare the graph's `x` "
-    "yourself, and give standardise=False and no protocol that normalises."
+    "the saved model would contain statistics of the features of all nodes without noise. Scale the graph's `x` "
+    "yourself, give standardise=False, and use no protocol that normalises features."
 )
 _OF_DATA = ("train", "test", "validation", "partition", "num_clients", *STANDARDISE)
 _SHARE = 0.4  # of the nodes to test on, and to validate on
@@ -100,17 +100,20 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
     if are_nodes(options["train"]):
         if options.get("clients_per_domain") not in (None, 1):
             raise ValueError(
-                "compare(clients_per_domain=...): these clients would share a subgraph. Raise num_clients."
+                "compare(clients_per_domain=...): several clients cannot share a subgraph. Leave out "
+                "clients_per_domain, and raise num_clients instead."
             )
         if not isinstance(options["train"], Population):
             raise ValueError(
-                "compare(train): these nodes have no clients. Give the graph, or a part of graphs.subgraphs."
+                "compare(train): these nodes are not divided into clients. Give the whole graph, or the population "
+                "graphs.subgraphs(graph, owner).train."
             )
     if options.get("forget") is not None and objective.standardises(split.used):
         messages.warn(
             messages.DoubtfulComparison,
-            "compare(standardise=True): the moments of a graph's features include the clients to forget",
-            "Give standardise=False, and scale the graph's `x` without their nodes",
+            "compare(standardise=True): the mean and variance of the graph's features include the clients to forget, "
+            "so unlearning is incomplete",
+            "Give standardise=False, and scale the graph's `x` yourself without the nodes of these clients",
         )
     plain = examples.workload(request._replace(options=options))
     own = {
@@ -128,15 +131,15 @@ def _split(options: Values, rules: OnGraph) -> Split:
     for name in ("test", "validation"):
         if options.get(name) is not None and not (isinstance(options[name], float) and 0 < options[name] < 1):
             raise ValueError(
-                f"compare({name}={_validate.shown(options[name])}): for a graph it is a share, such as 0.4. Leave it "
-                "out to take the graph's own split."
+                f"compare({name}={_validate.shown(options[name])}): for a graph it must be a share between 0 and 1. "
+                f"Give a share such as 0.4, or leave out {name} to use the default split."
             )
     graph, standardises = options["train"], objective.standardises(options)
     graph = graphs.largest_component(graph) if rules.largest_component else graph
     graph, features = graph_features.prepared(graph, normalise=rules.normalised, standardise=standardises)
     flags = {name: options[name] for name in STANDARDISE if name in options}
     if max(graph.x.max(), -graph.x.min()) > _LARGE and not flags:
-        messages.note(f"Some features exceed {_LARGE}. Give standardise=True if training diverges.")
+        messages.note(f"Some node features exceed {_LARGE} in magnitude. Give standardise=True if training diverges.")
     split = _of_nodes(graph, options, rules) if graph.graph_of is None else _of_graphs(graph, options)
     steps = {
         "its largest component": rules.largest_component,
@@ -185,7 +188,7 @@ def _of_nodes(graph: graphs.Graph, options: Values, rules: OnGraph) -> Split:
             messages.DoubtfulComparison,
             f"compare: {without} of {len(train.size)} clients have no training node, so they never train, and their "
             "personal models are tested untrained",
-            "Give fewer clients, or more training nodes, as by test=0.2 with validation=0.2",
+            "Lower num_clients, or leave more nodes for training, as with test=0.2 and validation=0.2",
         )
     parts = {"train": train, "test": test} | ({} if validation is None else {"validation": validation})
     facts = {"partition": f"{name}, the same for all seeds, and cuts {cut.edges:,} edges", "split": split}
@@ -221,8 +224,14 @@ def _completed(graph: graphs.Graph, options: Values) -> graphs.Graph:
     rest = np.setdiff1d(np.flatnonzero(graph.is_labelled), np.concatenate([x for x in parts.values() if x is not None]))
     for name in ("train", "test"):
         if parts[name] is None:
-            messages.note(f"The graph has no part '{name}', so that takes the {len(rest):,} examples that are in none.")
+            messages.note(
+                f"The graph has no '{name}' split, so the {len(rest):,} labelled examples that are in no split are "
+                f"used as '{name}'."
+            )
             parts[name] = rest
         if not graph.is_labelled[parts[name]].any():
-            raise ValueError(f"compare: the graph's part '{name}' has no labels. Give test=0.4 to draw a new split.")
+            raise ValueError(
+                f"compare: the graph's split '{name}' has no labels. Give test=0.4 to draw a new split from the "
+                "labelled examples."
+            )
     return dataclasses.replace(graph, **parts | ({} if options.get("validation") is None else {"validation": None}))

@@ -24,7 +24,10 @@ class Scored(NamedTuple):
 def are_named(value: Any) -> bool:
     """Whether a value of `metrics` names metrics, and is no function of parameters and batch."""
     if _by_name.required(value)[:1] in (["y_true"], ["labels"], ["y1"]):
-        raise ValueError("compare(metrics=...): this is a function of labels and predictions. Put it in a list.")
+        raise ValueError(
+            "compare(metrics=...): a single function must take (params, batch), but this one takes labels and "
+            "predictions. Put it in a list, as in metrics=[function]."
+        )
     return isinstance(value, str | list | tuple | Mapping)
 
 
@@ -33,7 +36,10 @@ def name_of(metric: Any) -> str | None:
     if metric is None or (isinstance(metric, str) and not _spelling.is_own(metric)):
         return metric
     if type(metric) in (list, tuple, dict):
-        raise ValueError("compare(metric=...): it takes the one metric that decides. Give the others as `metrics`.")
+        raise ValueError(
+            "compare(metric=...): it takes only one metric, by which runs are tuned and ranked. Give further metrics "
+            "as `metrics`."
+        )
     return min(by_name(_loaded(metric)))
 
 
@@ -65,7 +71,10 @@ def scored(metric: Any, others: Any, model: Any, task: Task, values: Mapping[str
     elif metric is not None and not has_own and base_of(metric) in metrics.NAMED.keys() - {*usual, *chosen}:
         chosen |= by_name(base_of(metric))
     if chosen and values.get("evaluate") is not None:
-        raise ValueError(f"compare(evaluate=...): it replaces all metrics. Let it compute {min(chosen)} by run.score.")
+        raise ValueError(
+            f"compare(evaluate=...): your function `evaluate` replaces all metrics, so {min(chosen)} would not be "
+            f"computed. Compute {min(chosen)} inside that function with run.score, or leave out evaluate."
+        )
     return Scored(chosen, model, tuple(shown))
 
 
@@ -75,7 +84,10 @@ def _loaded(metric: Any, regression: bool = False) -> Any:
     if isinstance(metric, str) and _spelling.is_own(metric):
         function, unnamed, named = registry.found("metric", metric)
         if unnamed:
-            raise ValueError(f"compare(metric={metric!r}): a value has no name. Write it as in average=macro.")
+            raise ValueError(
+                f"compare(metric={metric!r}): the arguments of a metric must be given by name. Write each as "
+                "name=value, as in average=macro."
+            )
         metric = function
     if not callable(metric):
         return metric

@@ -29,7 +29,10 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     builds_own_model = has_own_loss or ("work" in options and not {"loss", "model"} & _by_name.takes(options["work"]))
     if source.text is not None:
         if standardises(options):
-            raise ValueError("compare(standardise=True): tokens have no mean. Leave it out.")
+            raise ValueError(
+                "compare(standardise=True): the tokens of a language model cannot be standardised. Leave out "
+                "standardise."
+            )
         stated = source.text.stated if pretrained.is_untrained(options["model"]) else 0
         plan = blueprints.for_corpus(options["model"], source.text.train.length, max(source.text.vocabulary, stated))
         return _with_arithmetic(plan, options, builds_own_model), Task.CLASSES
@@ -51,8 +54,8 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
     if standardises(options):
         if builds_own_model or "metrics" in options:
             raise ValueError(
-                "compare(standardise=True): it cannot be applied to a custom loss, metrics or work. Give "
-                "standardise=False, and build them from models.standardised(model, mean, deviation)."
+                "compare(standardise=True): this option cannot be applied to a custom loss, metrics or work. Give "
+                "standardise=False, and build your functions from models.standardised(model, mean, deviation)."
             )
         plan = plan._replace(inputs=input_moments(request, train))
     if has_criterion and plan.targets:  # its outputs may be logits
@@ -71,8 +74,9 @@ def _with_parties(plan: Blueprint, request: Request) -> Blueprint:
         return plan
     if plan.name is None or "loss" in request.options:
         raise ValueError(
-            "compare(model): each party needs a network of its own size, and the usual loss. Give a name such as "
-            "mlp:64, or mine.py:function of num_features and num_classes."
+            "compare(model): each party needs a network of its own size, so the model must be given by name and "
+            "without a custom loss. Give a name such as mlp:64, or mine.py:net for a function that takes num_features "
+            "and num_classes."
         )
     return plan._replace(parties=parties.planned(options, request.data, tuple(plan.shape)))
 
@@ -84,12 +88,12 @@ def check_logits(request: Request, model: Any, train: Tree, task: Task) -> None:
     shape = output_shape(model, examples["x"]) if largest and "x" in examples else None
     for name, label in largest.items():
         if shape and label >= shape[-1]:
-            found = f"compare({name}): it has class {label}, for which the model's {shape[-1]} logits do not suffice"
+            found = f"compare({name}): this set has class {label}, but the model has only {shape[-1]} logits"
             give = "Build a model with" if isinstance(request.options["model"], str | None) else "Give the model"
-            fix = f"{give} {label + 1} outputs, or leave such examples out"
+            fix = f"{give} {label + 1} outputs, or remove the examples of such classes"
             if name == "test" and _decides(name, request.values):
                 raise ValueError(f"{found}. {fix}.")
-            messages.warn(messages.DoubtfulData, f"{found}, so its metrics are NaN", fix)
+            messages.warn(messages.DoubtfulData, f"{found}, so the metrics on this set are NaN", fix)
 
 
 def _new_classes(request: Request, train: Tree) -> dict[str, int]:
@@ -127,7 +131,10 @@ def standardises(options: Values) -> bool:
     flags = {name: options[name] for name in STANDARDISE if options.get(name) is not None}
     _validate.flags("compare", **flags)
     if len({*map(bool, flags.values())}) > 1:
-        raise ValueError("compare(standardise=..., standardize=...): they are one option, and disagree. Give one.")
+        raise ValueError(
+            "compare(standardise=..., standardize=...): these are two spellings of one option, and their values "
+            "disagree. Give only one of them."
+        )
     return any(flags.values())
 
 
@@ -180,14 +187,15 @@ def _with_arithmetic(plan: Blueprint, options: Values, builds_own_model: bool) -
         value = "remat=True" if remat else f"precision={precision!r}"
         model = "rematerialised(model)" if remat else f"mixed_precision(model, {precision!r})"
         raise ValueError(
-            f"compare({value}): it cannot be applied to a custom loss or work. Remove it, and build the loss from "
-            f"models.{model}."
+            f"compare({value}): this option cannot be applied to a custom loss or work. Remove the option, and build "
+            f"the loss from models.{model}."
         )
     if options.get("lora") is not None:
-        _validate.at_least_one("compare", "lora", options["lora"], "it is the rank, usually 8")
+        _validate.at_least_one("compare", "lora", options["lora"], "give the rank of the LoRA matrices, such as 8")
         if builds_own_model:
             raise ValueError(
-                "compare(lora=...): it cannot be applied to a custom loss or work. Build them from models.lora."
+                "compare(lora=...): this option cannot be applied to a custom loss or work. Remove the option, and "
+                "build the model and its loss from models.lora(model, params, rank=8)."
             )
     return plan._replace(precision=precision, remat=bool(remat), lora=options.get("lora"))
 
@@ -206,7 +214,9 @@ def _with_logit_for_each_label(plan: Blueprint, model: Any, train: Tree) -> Blue
         binary = plan._replace(outputs=y.shape[-1])
     else:
         return None
-    messages.note("The labels are 0 and 1 with a logit for each, so the test loss is binary cross-entropy.")
+    messages.note(
+        "The labels are 0 and 1, and the model has one logit for each label, so the test loss is binary cross-entropy."
+    )
     return binary
 
 

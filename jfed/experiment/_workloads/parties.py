@@ -59,16 +59,21 @@ def planned(options: Values, source: Data, shape: tuple[int, ...]) -> Parties | 
         return None
     features = _features(options.get("parties"), source, shape)
     if party is not None and embedding is not None:
-        raise ValueError(f"compare(party={party!r}): vertical trains all parties. Write centralised:party={party}.")
+        raise ValueError(
+            f"compare(party={party!r}): the method vertical always trains all parties together. Write "
+            f"centralised:party={party} as a method to train this party alone."
+        )
     if party is not None:
         return Parties({str(party): features[_known("party", party, features)]})
-    _validate.at_least_one("compare", "embedding", embedding, f"{EMBEDDING} is usual")
+    _validate.at_least_one(
+        "compare", "embedding", embedding, f"give the size of each party's embedding, such as {EMBEDDING}"
+    )
     holder = options.get("holder", _usual_holder(features, source))
     is_apart = holder is None or (str(holder).lower() == "none" and holder not in features)
     if len(features) == 1 and not is_apart:
         raise ValueError(
-            f"compare(parties): {holder} has all columns and the labels, so nothing is split. Divide the columns, or "
-            "give holder=none for a label holder without columns."
+            f"compare(parties): {holder} has all columns and the labels, so nothing is split. Divide the columns among "
+            "several parties, or give holder=none to put the labels at a separate party without columns."
         )
     return Parties(features, embedding, None if is_apart else _known("holder", holder, features))
 
@@ -86,7 +91,8 @@ def model_of(parties: Parties, outputs: int, network_of: Callable[[int, int], An
     networks = {party: network_of(len(own), parties.embedding or outputs) for party, own in places.items()}
     if any(_validate.takes(network.apply, "real") for network in networks.values()):
         raise ValueError(
-            "compare(model): the network of a party cannot have batch statistics. Take one such as mlp:64."
+            "compare(model): a party's network cannot use batch statistics, as BatchNorm does. Use a model without "
+            "them, such as mlp:64."
         )
     if parties.embedding is None:
         [(own, network)] = zip(places.values(), networks.values(), strict=True)
@@ -109,33 +115,44 @@ def _known(option: str, party: Any, features: Mapping[str, list[int]]) -> str:
 def _features(given: Any, source: Data, shape: tuple[int, ...]) -> dict[str, list[int]]:
     """The places of each party's features, which together are all."""
     if len(shape) != 1:
-        raise ValueError(f"compare(parties): examples have the shape {shape}, not a row of features. Give a table.")
+        raise ValueError(
+            f"compare(parties): parties divide the columns of a table, but each example has the shape {shape}. Give a "
+            "table, or flatten each example into a vector of features."
+        )
     names = list(source.feature_names) or [str(place) for place in range(shape[0])]
     if source.data_set == "adult":
         of_parties = data.adult()[2]
         names, given = [*of_parties["person"], *of_parties["work"]], given or of_parties
     given = given or source.parties
     if not given:
-        raise ValueError("compare(parties): say whose columns are whose, as in --parties bank=age,income shop.")
+        raise ValueError(
+            "compare(parties): vertical learning needs to know which party has which columns. List them as in "
+            "--parties bank=age,income shop, where shop gets the remaining columns."
+        )
     columns = _columns(given)
     owners = {column: party for party, own in columns.items() for column in own}
     if len(owners) < sum(map(len, columns.values())) or sum(not own for own in columns.values()) > 1:
-        raise ValueError("compare(parties): a column has two parties. Give each to one; one party may get the rest.")
+        raise ValueError(
+            "compare(parties): a column is given to two parties, or several parties are listed without columns. Give "
+            "each column to one party, and list at most one party without columns, which gets the rest."
+        )
     of_features = [_column_of(name, owners) for name in names]
     if unknown := [column for column in owners if column not in of_features]:
-        raise ValueError(f"compare(parties): there is no feature {unknown[0]!r}. They are {_validate.shown(names)}.")
+        raise ValueError(
+            f"compare(parties): the data have no feature {unknown[0]!r}. Choose among {_validate.shown(names)}."
+        )
     rest = next((party for party, own in columns.items() if not own), None)
     if rest is None and None in of_features:
         raise ValueError(
-            f"compare(parties): {names[of_features.index(None)]!r} has no party. Give it one, name a party without "
-            "columns for the rest, or leave it out of the data."
+            f"compare(parties): the feature {names[of_features.index(None)]!r} has no party. Add it to a party's "
+            "columns, list a party without columns to get all remaining ones, or remove the feature from the data."
         )
     party_of = [rest if column is None else owners[column] for column in of_features]
     features = {party: [place for place, owner in enumerate(party_of) if owner == party] for party in columns}
     if empty := [party for party, places in features.items() if not places]:
         raise ValueError(
-            f"compare(parties): {empty[0]} has no column. Give it one; or leave it out, and give holder=none if it has "
-            "only the labels."
+            f"compare(parties): the party {empty[0]} has no column. Give it a column, or remove it from `parties`; if "
+            "it has only the labels, also give holder=none."
         )
     return features
 
@@ -149,7 +166,8 @@ def _columns(given: Any) -> dict[str, list[str]]:
         listed = {party: own.split(",") if own else () for party, _, own in pairs}
         if len(listed) < len(pairs):
             raise ValueError(
-                "compare(parties): a party is named twice. Join its columns by commas, as in bank=age,job."
+                "compare(parties): a party is named twice. Name each party once, with commas between its columns, as "
+                "in bank=age,job."
             )
     return {str(party): [str(column).strip() for column in own] for party, own in listed.items()}
 

@@ -70,7 +70,10 @@ def offer(protocol: Protocol | None, values: Values, data_set: str) -> Offer | N
         return None
     if kind != (protocol.graph.examples if protocol.graph else ""):
         what = f"the {protocol.graph.examples} of a graph" if protocol.graph else "data without edges"
-        raise ValueError(f"compare(protocol={protocol.name!r}): it is for {what}. Leave it out.")
+        raise ValueError(
+            f"compare(protocol={protocol.name!r}): this protocol applies only to {what}, so it does not fit your data. "
+            "Leave out protocol."
+        )
     departures = _departures(protocol, train, values)
     return Offer(protocol, _values_for(protocol, train, data_set), _own_clients(train, values), departures)
 

@@ -18,7 +18,7 @@ from jfed.experiment._workloads.clients import length
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Workload
 
-EXPOSES = "its server holds examples of the clients, which no noise covers. Leave out server_data."
+EXPOSES = "the server holds examples that were taken from the clients, which no noise covers. Leave out server_data."
 
 _HIDE_EXAMPLES = ("hold_out", "forget", "tasks", "shift")
 _MOST_IN_ROUND = 1024  # of the server's examples on which a round distils
@@ -32,17 +32,22 @@ def held_out(request: Request) -> tuple[Request, Tree]:
     if share is None:
         return request, None
     if not (isinstance(share, float) and 0 < share < 1):
-        raise ValueError(f"compare(server_data={_validate.shown(share)}): it is a share of the examples; 0.1 is usual.")
+        raise ValueError(
+            f"compare(server_data={_validate.shown(share)}): it must be the share of the training examples that the "
+            "server holds. Give a float between 0 and 1, such as 0.1."
+        )
     if not _can_share(train) or request.data.text is not None or request.options.get("problem") is not None:
         raise ValueError(
-            "compare(server_data=...): it needs examples that are the same for all seeds, and no graph, corpus or "
-            "problem. Give a method its examples yourself, as in public=x."
+            "compare(server_data=...): this option needs fixed training examples, not a function of the seed, a graph, "
+            "a corpus or a problem. Leave out server_data, and pass the server's examples to the method yourself, as "
+            "in FedDF's public=inputs."
         )
     hidden = [name for name in _HIDE_EXAMPLES if request.values.get(name) is not None]
     if hidden or request.data.gap is not None:
         raise ValueError(
-            f"compare(server_data=...): the server would keep examples that {(hidden or ['split'])[0]} hides or "
-            "changes. Give a method its examples yourself, as in public=x."
+            f"compare(server_data=...): the server would keep examples that the option {(hidden or ['split'])[0]} "
+            "should hide or change. Leave out server_data, and pass the server's examples to the method yourself, as "
+            "in FedDF's public=inputs."
         )
     rest, examples = request.memo.once(("server data", train, share), lambda: _split(train, share))
     source = request.data._replace(train=rest) if request.data.train is train else request.data
@@ -64,7 +69,10 @@ def _split(train: Tree, share: float) -> tuple[Tree, Tree]:
     clients = train if isinstance(train, Population) else data.population(train, [length(train)])
     rest, at_server = data.split(clients, 1 - share, key=jax.random.key(0))
     if not np.sum(at_server.size):
-        raise ValueError(f"compare(server_data={share}): each client has one example. Give pooled examples.")
+        raise ValueError(
+            f"compare(server_data={share}): each client has only one example, so none can go to the server. Give the "
+            "examples without clients, so that the server's share is taken before the partition."
+        )
     return rest if isinstance(train, Population) else rest.examples, at_server.examples
 
 

@@ -48,13 +48,19 @@ def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
     """Warns if the cell's clients count the same although the option says otherwise."""
     if _declaration.of(algorithm).weighs_equally:
         cause, fix = (
-            f"{cell.label} never weighs its clients by their sizes",
-            "Give the option to the other methods only.",
+            f"{cell.label} never weighs its clients by their sizes, so the option has no effect on it",
+            "Give equal_weights=False to the other methods only.",
         )
     elif cell.private is not None and cell.private.budget.kind != "example":
-        cause, fix = "user-level DP needs all clients to count the same", "Give the option to the rows without it only."
+        cause, fix = (
+            "user-level DP needs all clients to count the same, so the option has no effect under it",
+            "Give equal_weights=False only to the methods that run without user-level DP.",
+        )
     elif cell.workload.weighs_equally and "sampler" not in cell.given:
-        cause, fix = "all clients count the same in the objective of a problem", "Leave the option out."
+        cause, fix = (
+            "all clients count the same in the objective of a problem, so the option has no effect",
+            "Leave out equal_weights.",
+        )
     else:
         return algorithm
     messages.warn(messages.DoubtfulComparison, f"compare(equal_weights=False): {cause}", fix)

@@ -43,13 +43,16 @@ def _with_server(cell: "Cell", values: Values) -> Changes:
         if option not in _reads(cell) or values.get(option) is None:
             continue
         if argument not in arguments[len(unnamed) :] or argument in named:
-            raise ValueError(f"compare({option}=...): server={text} would ignore it. Give {cell.label} {option}=none.")
+            raise ValueError(
+                f"compare({option}=...): server={text} would ignore it, since that optimizer has no such argument or "
+                f"already has a value for it. Leave out {option}, or give {option}=none to {cell.label} alone."
+            )
         supplied[argument] = values[option]
     server = registry.made("server", text, supplied)
     if not isinstance(server, optax.GradientTransformation):
         raise ValueError(
-            f"compare(server={text!r}): this makes no optax optimizer. Name one such as adam, or write a function of "
-            "learning_rate that returns one."
+            f"compare(server={text!r}): this function does not return an optax optimizer. Give a name such as 'adam', "
+            "or a function that takes learning_rate and returns an optax optimizer."
         )
     return Changes(for_method={"server": server})
 

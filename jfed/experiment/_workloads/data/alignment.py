@@ -96,7 +96,11 @@ def like_arrays(where: str, part: Any, train: Any) -> Any:
         number, y = _classes.numbers(own_classes, classes), np.asarray(examples["y"])
         if not number.keys().isdisjoint(own_classes) and classes != own_classes[: len(classes)]:
             if new := [name for name in own_classes if name not in number]:
-                raise ValueError(f"{where}: the training table lacks its class {new[0]!r}. Read it with like=.")
+                raise ValueError(
+                    f"{where}: these data have the class {new[0]!r}, which the training table lacks. Remove the rows "
+                    "of this class from the file, or spell the class as in the training table, and read the file "
+                    "again."
+                )
             changed["y"] = np.where(y < 0, y, np.array([number[name] for name in own_classes], y.dtype)[y.clip(0)])
     if not changed:
         return part
@@ -134,8 +138,8 @@ def with_any_column(where: str, table: "Table") -> "Table":
     rows = len(next(iter(table.examples.values())))
     if columns and all(table.missing.get(name) == rows for name in columns):
         raise ValueError(
-            f"{where}: it has no known value in any of the columns {_validate.shown(columns)}. Write their names as in "
-            "the training table."
+            f"{where}: this table has no known value in any of the columns {_validate.shown(columns)}. Give its "
+            "columns the same names as in the training table."
         )
     return table
 
@@ -148,7 +152,9 @@ def further(where: str, part: Any, rules: "Rules | None", *, has_table: bool, **
         return inputs(where, part, rules)
     table = second_table(where, part, rules._replace(client=None), **form)
     if "y" not in table.examples:
-        raise ValueError(f"{where}: it lacks the column {rules.label!r} of labels. Give a table that has it.")
+        raise ValueError(
+            f"{where}: this table lacks the label column {rules.label!r}. Give a table that has this column."
+        )
     # Classes as text, since numbers may be labels or the numbers of classes.
     return {"x": table.examples["x"], "y": _decoding.labels(table).astype(str if rules.classes else np.float32)}
 
@@ -161,15 +167,20 @@ def placed(own: Sequence[str], kept: Sequence[str]) -> list[str]:
     new, free = [name for name in own if name not in number], sorted({*range(len(kept))} - {*number.values()})
     if len(new) > len(free):
         raise ValueError(
-            f"{OF_START}: the labels have the class {new[0]!r}, and the model has logits only for "
-            f"{_validate.shown(list(kept))}. Write the labels alike, or leave out such examples."
+            f"{OF_START}: the labels have the class {new[0]!r}, but the saved model has logits only for "
+            f"{_validate.shown(list(kept))}. Spell the labels as the model's classes, or remove the examples of new "
+            "classes."
         )
     if new:
         what = f"{OF_START}: the new class {new[0]!r} takes the logit of the model's class {kept[free[0]]!r}"
         if number:
-            messages.warn(messages.DoubtfulData, what, "Write the labels alike if they name a class that it has")
+            messages.warn(
+                messages.DoubtfulData,
+                what,
+                "If both labels mean the same class, spell the label as the saved model does",
+            )
         else:
-            messages.note(f"{what}, since the model knows none of these classes.")
+            messages.note(f"{what}, since the saved model knows none of the classes in the data.")
     by_place = {place: name for name, place in (number | dict(zip(new, free, strict=False))).items()}
     return [by_place.get(place, name) for place, name in enumerate(kept)]
 
@@ -231,8 +242,10 @@ def _are_renamed(where: str, own: Sequence[str], wanted: Sequence[str]) -> bool:
     if any(a.partition("=")[0] == b.partition("=")[0] or b.endswith(" missing") for a, b in pairs):
         return False  # other categories or missing values of the same columns
     if all(list(names) != [*map(str, range(len(own)))] for names in (own, wanted)):
-        found = f"{where}: its column {pairs[0][0]!r} is taken for {pairs[0][1]!r}, which it lacks"
-        messages.warn(messages.DoubtfulData, found, "Name the columns alike")
+        found = f"{where}: the column {pairs[0][1]!r} is missing, so {pairs[0][0]!r} at its position is used instead"
+        messages.warn(
+            messages.DoubtfulData, found, "Give the columns the names and meanings that the model was trained with"
+        )
     return True
 
 
@@ -243,7 +256,7 @@ def _check_columns(where: str, own: Sequence[str], wanted: Sequence[str]) -> Non
             "values are unknown."
         )
     if twice := [name for name in wanted if list(own).count(name) > 1]:
-        raise ValueError(f"{where}: {twice[0]!r} names two columns; give each a name of its own.")
+        raise ValueError(f"{where}: {twice[0]!r} names two columns. Give each column a name of its own.")
     if unused := [name for name in own if name not in wanted]:
         messages.note(f"{where}: the model has no input for the columns {_validate.shown(unused)}, which are left out.")
 

@@ -57,16 +57,17 @@ def text(read: Data) -> str:
         parts = " and ".join(f"{count:,} examples to {part} on" for part, count in summary["parts"].items())
     lines = [f"{read.name or 'The data'}: {parts}."]
     if sources := [f"{one['name']!r} is {one['role']} ({one['images']:,})" for one in summary["sources"]]:
-        lines.append(f"  Parts: {', '.join(sources)}")
+        lines.append(f"  Splits, with their use and number of images: {', '.join(sources)}")
     for kind in ("classes", "clients"):
         named = ", ".join(f"{one['name']!r} ({one.get('train', 0):,})" for one in summary[kind][:_MOST_NAMES])
-        more = ", ...; data.json has all" if len(summary[kind]) > _MOST_NAMES else ""
+        more = ", ... (data.json lists all)" if len(summary[kind]) > _MOST_NAMES else ""
         if named and kind == "classes" and read.sites is not None:
             lines.append(f"  {len(read.classes)} classes: {_listed(read.classes)}")
         elif named:
             counted = "labels" if kind == "classes" else "examples"
             lines.append(
-                f"  {len(summary[kind])} {kind}, with their {'' if is_share else 'training '}{counted}: {named}{more}"
+                f"  {len(summary[kind])} {kind}, with their numbers of {'' if is_share else 'training '}{counted}: "
+                f"{named}{more}"
             )
     return "\n".join(lines + ([] if read.rules is None else _columns(read.rules)))
 

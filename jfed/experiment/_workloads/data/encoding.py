@@ -72,11 +72,14 @@ def difference(kept: Encoding, own: Encoding) -> str:
         if theirs and ours and list(theirs) != list(ours) and not {*theirs}.isdisjoint(ours):
             place = next((i for i, (a, b) in enumerate(zip(theirs, ours, strict=False)) if a != b), None)
             if place is None:
-                return f"only one of the model and the data has the {kind} {max(theirs, ours, key=len)[-1]!r}"
+                return f"the {kind} {max(theirs, ours, key=len)[-1]!r} is in the model or the data, but not in both"
             if theirs[place] in ours or ours[place] in theirs or kind != "column":
                 return f"the model has the {kind} {theirs[place]!r} where the data have {ours[place]!r}"
     if moved := [name for i, name in enumerate(own.classes) if name in kept.classes and kept.classes.index(name) != i]:
-        return f"the model has the classes {_validate.shown(list(kept.classes))}, and {moved[0]!r} has another number"
+        return (
+            f"the model has the classes {_validate.shown(list(kept.classes))}, but the data give {moved[0]!r} another "
+            "class index"
+        )
     return ""
 
 
@@ -124,7 +127,10 @@ def _undamaged(folder: Path) -> Iterator[None]:
     try:
         yield
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"{folder}: the files of its encoding are damaged ({error!r}); restore them.") from error
+        raise ValueError(
+            f"{folder}: the JSON files that describe the model's columns, classes and vocabulary are damaged "
+            f"({error!r}). Restore them from a backup, or train again in a new folder."
+        ) from error
 
 
 def _upwards(folder: Path) -> Iterator[Path]:

@@ -32,7 +32,10 @@ def converted(module: Any, shape: Sequence[int], dtype: str, outputs: int) -> mo
     nnx = sys.modules.get("flax.nnx")
     if nnx is None or not isinstance(module, nnx.Module):
         return models.from_linen(module, np.zeros((1, *shape), dtype), output=_logits_among(outputs))
-    messages.note("All seeds start from the weights of this NNX module. To draw them anew, use models.from_nnx.")
+    messages.note(
+        "All seeds start from the weights of this NNX module. To initialise each seed anew, give "
+        "models.from_nnx(lambda rngs: YourModule(rngs=rngs)) as the model."
+    )
     graphdef, state = nnx.split(module)
     return models.from_nnx(
         lambda rngs: nnx.merge(graphdef, jax.tree.map(jnp.copy, state)), output=_logits_among(outputs)
@@ -51,13 +54,15 @@ def _logits_among(classes: int) -> Callable:
         fitting = [name for name, x in outputs.items() if getattr(x, "shape", ())[1:][-1:] == (classes,)]
         if not fitting:
             raise ValueError(
-                f"compare(model): none of the outputs {[*outputs]} has {classes} classes. Pick one by output= of "
-                "models.from_nnx or from_linen."
+                f"compare(model): none of the module's outputs {[*outputs]} has logits for {classes} classes. Convert "
+                "the module with models.from_nnx or models.from_linen, and choose the output with their argument "
+                "output=."
             )
         if fitting[0] not in shown:
             shown.add(fitting[0])
             messages.note(
-                f"The module's output {fitting[0]!r} is its prediction. For another, give output= to its adapter."
+                f"The module's output {fitting[0]!r} is used as its prediction. To use another output, convert the "
+                "module with models.from_nnx or models.from_linen, and give output=."
             )
         return outputs[fitting[0]]
 

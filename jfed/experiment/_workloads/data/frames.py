@@ -48,8 +48,9 @@ def numbers(x: Any) -> Any:
         return x
     if not are_numbers(x):
         raise ValueError(
-            "compare: 'x' has words, categories, missing values, or truth values beside numbers. Give one DataFrame as "
-            "the data, with label=COLUMN; it is then encoded as a file is."
+            "compare: the DataFrame 'x' is not purely numeric, since it has words, categories, missing values, or "
+            "booleans mixed with numbers. Give inputs and labels as one DataFrame with label=COLUMN, so that compare "
+            "encodes the columns."
         )
     return np.asarray(x)
 
@@ -92,7 +93,7 @@ def dense(examples: Any) -> Any:
     """The examples with an array for sparse inputs; any other value stays as it is."""
     if not are_sparse(examples):
         return examples
-    return dict(examples) | {"x": libsvm.dense(examples["x"], "Take fewer rows or features.")}
+    return dict(examples) | {"x": libsvm.dense(examples["x"], "Use fewer rows or fewer features.")}
 
 
 def columns(examples: Any) -> Sequence[str]:
@@ -104,4 +105,7 @@ def columns(examples: Any) -> Sequence[str]:
 def check_apart(option: str, examples: Any) -> None:
     """Refuses further examples that are one frame with inputs and labels, which no reader has encoded."""
     if is_frame(examples):
-        raise ValueError(f"compare({option}): it is a whole DataFrame. Give a share such as 0.2, or 'x' and 'y' apart.")
+        raise ValueError(
+            f"compare({option}): it is a whole DataFrame, but the training data are not a table with a label column. "
+            "Give a dict {'x': inputs, 'y': labels}, or a share such as 0.2."
+        )

@@ -14,14 +14,21 @@ _HELD_OUT = 0.2
 def by_time(whole: Data, split: str | None = None, window: int | None = None, horizon: int | None = None) -> Data:
     """Cuts windows, and holds out the last rows unless there are test examples; both precede any partition."""
     if split not in (None, "time"):
-        raise ValueError(f"compare(split={split!r}): give 'time', or leave it out for a random split.")
+        raise ValueError(
+            f"compare(split={split!r}): the only named split is 'time'. Give split='time', or leave out split for a "
+            "random split."
+        )
     if horizon is not None and window is None:
-        raise ValueError(f"compare(horizon={horizon}): it has no effect by itself. Give window too, such as 24.")
+        raise ValueError(
+            f"compare(horizon={horizon}): horizon has no effect without window. Give the number of past rows to "
+            "forecast from too, as in window=24."
+        )
     if split is None and window is None:
         return whole
     if callable(whole.train):
         raise ValueError(
-            "compare(train): a function makes its clients. Let it call data.windows or data.split_by_time."
+            "compare(train): the options split and window cannot be applied to clients that a function makes. Leave "
+            "these options out, and call data.split_by_time or data.windows inside that function."
         )
     train, test, horizon, notes = whole.train, whole.test, 1 if horizon is None else horizon, []
     is_split = test is None or isinstance(test, float)
@@ -50,8 +57,8 @@ def at_random(whole: Data) -> Data:
     unit = "images" if whole.kind == "images" else "rows"
     is_test = _held_out(y if by_class else np.zeros(len(y), int), owner, keep_clients=has_clients)
     if not is_test.any():
-        cure = "add a folder test/" if whole.kind == "images" else "give a second table as --test FILE"
-        raise ValueError(f"compare(train): it has no test part, and too few {unit} to hold some out; {cure}.")
+        cure = "Add a folder test/ with test images" if whole.kind == "images" else "Give a second table as --test FILE"
+        raise ValueError(f"compare(train): the data have no test set, and too few {unit} to hold some out. {cure}.")
 
     def part(chosen: np.ndarray) -> Tree:
         rows = jax.tree.map(lambda x: np.asarray(x)[chosen], examples)

@@ -64,26 +64,32 @@ def read(
     train = parts[train_name]
     if partitioner is not None:
         if isinstance(train, list):
-            raise ValueError("compare(partition): the data have their clients already. Leave it out.")
+            raise ValueError("compare(partition): the data are already divided into clients. Leave out partition.")
         train = _hugging_face.partitioned(partitioner, train)
     if test_part is not None:
         test = None
     chosen = {"train": train} | ({} if test_part is None else {"test": test_part})
     if isinstance(train, list) and options.get("client") is not None:
-        raise ValueError("compare(client=...): each data set of the list is a client already. Leave it out.")
+        raise ValueError(
+            "compare(client=...): each data set in the list is already one client, so no column can name the clients. "
+            "Leave out `client`."
+        )
     ids = [getattr(part, "ids", None) for part in (train, test_part)]
     if None not in ids and ids[0] != ids[1]:
         raise ValueError(
-            "compare(test): its partitioner numbers other ids than that of the training set, so clients would be "
-            "tested on the examples of others. Give both data sets whole, with client=COLUMN."
+            "compare(test): the partitioners of the test set and the training set have different client ids, so "
+            "clients would be tested on the examples of others. Give both data sets unpartitioned, with client=COLUMN."
         )
     if isinstance(test_part, list) and (not isinstance(train, list) or len(train) != len(test_part)):
-        raise ValueError("compare(test): its clients are not those that train. Give one data set, or one a client.")
+        raise ValueError(
+            "compare(test): the test data are a list with a data set for each client, but the training data are not a "
+            "list of the same length. Give a single test set, or two lists of equal length."
+        )
     first = _hugging_face.datasets_in(chosen)[0]
     if len({*map(_hugging_face.has_transform, _hugging_face.datasets_in(chosen))}) > 1:
         raise ValueError(
             "compare(test): only some of the data sets have a transform, so their values would differ in scale. Give "
-            "one to each, also to the test set."
+            "every data set a transform, including the test set."
         )
     is_table = _hugging_face.is_table(first)
     if _hugging_face.has_transform(first) or not (_hugging_face.columns_of(first, "Image") or is_table):
@@ -99,13 +105,19 @@ def examples(source: Any, classes: Sequence[str]) -> Tree:
     """Reads a further data set of images or arrays; its labels get the numbers of the training set's named classes."""
     whole, _ = read(source, None, {})
     if isinstance(whole, data.Table):
-        raise ValueError("compare: a further data set is a table, and the training set is none. Give both alike.")
+        raise ValueError(
+            "compare: a test, validation or public data set is a table, but the training set is not. Give all data "
+            "sets in the same format."
+        )
     own = list(whole.classes)
     if not classes or own == [*map(str, range(len(own)))] or own == list(classes[: len(own)]):
         return whole.train
     rows = examples_of(whole.train)
     if new := sorted({own[y] for y in np.unique(rows["y"]) if y >= 0} - {*classes}):
-        raise ValueError(f"compare: a further data set has the class {new[0]!r}, which the training set lacks.")
+        raise ValueError(
+            f"compare: a test, validation or public data set has the class {new[0]!r}, which the training set lacks. "
+            "Remove the examples of this class, or spell its name as in the training set."
+        )
     numbers = np.array([list(classes).index(name) if name in classes else _labels.NO_LABEL for name in own], np.int32)
     rows = rows | {"y": np.where(rows["y"] >= 0, numbers[np.maximum(rows["y"], 0)], rows["y"])}
     return whole.train._replace(examples=rows) if isinstance(whole.train, Population) else rows
@@ -118,7 +130,7 @@ def _splits(source: Any) -> Splits:
 
 def _name(option: str, parts: Splits, name: Any) -> str:
     if str(name) not in parts:
-        raise ValueError(f"compare({option}={name!r}): the data set has no such part. Name one of {list(parts)}.")
+        raise ValueError(f"compare({option}={name!r}): the data set has no such split. Name one of {list(parts)}.")
     return str(name)
 
 
@@ -141,7 +153,10 @@ def _has_labels(part: Any) -> bool:
 
 def _only(options: Values, known: Sequence[str], kind: str) -> Values:
     if odd := options.keys() - {*known}:
-        raise ValueError(f"compare({min(odd)}=...): it is not for these data, which are read as {kind}. Leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option does not apply to these data, which are read as {kind}. Leave out "
+            f"{min(odd)}."
+        )
     return tables.with_columns({name: x for name, x in options.items() if name not in ("train_part", "task")})
 
 
@@ -152,7 +167,10 @@ def _label(dataset: Any, columns: Sequence[str], options: Values) -> str:
     candidates = [name for name in named or of_classes if name != options.get("client")]
     label = options.get("label", candidates[0] if len(candidates) == 1 else None)
     if label not in columns:
-        raise ValueError(f"compare(label={label!r}): name the column to predict, one of {candidates or list(columns)}.")
+        raise ValueError(
+            f"compare(label={label!r}): the column to predict is missing or ambiguous. Set label to one of "
+            f"{candidates or list(columns)}."
+        )
     return str(label)
 
 
@@ -198,8 +216,9 @@ def _check_classes(parts: Splits, label: str) -> None:
     for names in zip(*(one.features[label].names for one in named), strict=False):
         if len({*names}) > 1:
             raise ValueError(
-                f"compare(label={label!r}): one number stands for the classes {sorted({*names})} in the data sets. "
-                "Load all parts by one call, or use align_labels_with_mapping."
+                f"compare(label={label!r}): the data sets number their classes differently, so one number stands for "
+                f"the classes {sorted({*names})}. Load all splits in one call, or align them with "
+                "Dataset.align_labels_with_mapping."
             )
 
 
@@ -210,8 +229,9 @@ def _input(dataset: Any, row: Values, others: set[Any], options: Values) -> str:
     name = options.get("image", candidates[0] if len(candidates) == 1 else None)
     if name not in row:
         raise ValueError(
-            f"compare: the model gets one column, and the data set has {candidates or list(row)}. Name the others by "
-            "leave_out, or for several inputs read it by data.from_hugging_face and give your own loss."
+            f"compare: the model takes one input column, but the data set has {candidates or list(row)}. Exclude the "
+            "other columns by leave_out, or for several inputs read the data with data.from_hugging_face and give your "
+            "own loss."
         )
     return name
 

@@ -33,8 +33,8 @@ def as_data(images: "Images", test: Any) -> Data:
     """The data of images that have been read; any `test` replaces their own test part."""
     if isinstance(test, data.Images):
         raise ValueError(
-            "compare(test): images that are read apart may number their classes differently; read the folder that "
-            "holds both train/ and test/, and give test=None."
+            "compare(test): test images that are read separately may number their classes differently from the "
+            "training images. Read one folder that contains both train/ and test/, and give test=None."
         )
     test = images.test if test is None else test
     whole = Data(images.train, test, kind="images", classes=images.classes, clients=images.clients)

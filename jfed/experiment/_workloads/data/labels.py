@@ -81,14 +81,15 @@ def of_table(table: "Table", test: Any, *, is_declared: bool) -> tuple[Tree, Any
     of_test = {*_names_in(test.examples["y"], test.classes)} if is_table else set()
     classes, number = _classes.joined("compare(test)", own | {*table.classes}, of_test, order)
     if own - number.keys():
-        messages.note(f"Rows with the label {_labels.NO_LABEL} count as having none.")
+        messages.note(f"Rows with the label {_labels.NO_LABEL} are treated as unlabelled.")
     if not table.classes:
         _note_numbers(classes)
     if len(classes) > 3 and classes == [*map(str, range(-1, len(classes) - 1))] and not (table.classes or is_declared):
         messages.warn(
             messages.DoubtfulData,
-            f"compare(train): the label -1 is a class like 0 to {classes[-1]}, but may mean a missing value",
-            "Write -100 for no label if it does, or else give task='classification'",
+            f"compare(train): the label -1 is treated as a class, like the labels 0 to {classes[-1]}, but it may mean "
+            "a missing value",
+            "If -1 marks unlabelled rows, replace it by -100; if it is a class, give task='classification'",
         )
     if is_table:
         test = test._replace(examples=_renumbered(test.examples, number, test.classes))
@@ -201,8 +202,10 @@ def _has_void(y: np.ndarray) -> bool:
         return False
     messages.warn(
         messages.DoubtfulData,
-        f"compare(train): the value {_classes.VOID} is read as no label, as in Pascal VOC",
-        f"Write {_labels.NO_LABEL} if that is right, or else number the classes from 0 without gaps",
+        f"compare(train): the mask value {_classes.VOID} is read as no label, as in Pascal VOC, so these pixels are "
+        "ignored",
+        f"If that is right, replace {_classes.VOID} by {_labels.NO_LABEL}; if it is a class, number the classes "
+        "consecutively from 0",
     )
     return True
 
@@ -222,8 +225,8 @@ def _as_amounts(where: str, part: Tree, of_train: np.ndarray) -> Tree:
     has_marks = y.dtype.kind == "i" and np.any(y == _labels.NO_LABEL)
     if has_marks and not np.any((of_train < -1) & (of_train != _labels.NO_LABEL)):
         raise ValueError(
-            f"{where}: it has the label {_labels.NO_LABEL}, and a regression cannot skip examples without a label. "
-            "Leave them out, or give y.astype('float32') if it is a target."
+            f"{where}: the label {_labels.NO_LABEL} marks unlabelled examples, which a regression cannot skip. Remove "
+            f"these examples, or give the labels as y.astype('float32') if {_labels.NO_LABEL} is a real target."
         )
     return _with_labels(part, y.astype(np.float32))
 
@@ -234,7 +237,10 @@ def _as_integers(where: str, part: Tree, own: Sequence[str], of_train: Sequence[
     spelled = {label: _classes.spelling(label) for label in labels}
     if words := sorted(label for label in labels if not _classes.WHOLE.fullmatch(spelled[label])):
         if leaf(part).dtype.kind in "OSU":
-            raise ValueError(f"{where}: it has the label {words[0]!r}, but the training set numbers. Write both alike.")
+            raise ValueError(
+                f"{where}: these data have the label {words[0]!r}, but the training set has numeric labels. Use the "
+                "same labels in both sets."
+            )
         return part
     places = _classes.numbers(labels, known) if "-1" in of_train else _classes.matched(where, labels, known)
     number = {label: int(known[i]) for label, i in places.items()}
@@ -252,10 +258,13 @@ def _report_amounts(request: "Request", labels: Sequence[str], count: int) -> No
     """
     if len(labels) <= max(_classes.MOST, count / 4) or int(labels[-1]) <= 2 * len(labels):
         return
-    found = f"compare(train): {count:,} labels have {len(labels):,} values up to {labels[-1]}, and each is a class"
-    fix = "Give metric='rmse' if they are the targets of a regression"
+    found = (
+        f"compare(train): the {count:,} labels have {len(labels):,} different values up to {labels[-1]}, and each "
+        "value is treated as a class"
+    )
+    fix = "Give metric='rmse' if the labels are the targets of a regression"
     if request.options.get("model") is None and request.metric is None and not request.named_metrics:
-        messages.warn(messages.DoubtfulData, found, f"{fix}, or else metric='accuracy'")
+        messages.warn(messages.DoubtfulData, found, f"{fix}, or metric='accuracy' if they are classes")
     else:
         messages.note(f"{found}. {fix}.")
 
@@ -307,21 +316,25 @@ def _check_numbers(where: str, y: Any, classes: Sequence[str]) -> None:
     if classes and len(y) and (largest := np.max(y)) >= len(classes):
         messages.warn(
             messages.DoubtfulData,
-            f"{where}: it has the class number {largest}, but {_validate.shown(list(classes))} end with "
-            f"{len(classes) - 1}",
-            "Number the classes from 0 in this order, or give the labels as text",
+            f"{where}: these data have the class number {largest}, but the training classes "
+            f"{_validate.shown(list(classes))} are numbered 0 to {len(classes) - 1}",
+            "Number the classes from 0 in that order, or give the labels as text",
         )
 
 
 def _report_numbers(where: str, values: set[str], number: Mapping[str, int]) -> None:
     """Says that the values in arrays are class numbers; `number` has the class of those that are labels too."""
     if new := values - number.keys():
-        messages.note(f"{where}: {min(new)} is no label of the training set, so these are the numbers of its classes.")
+        messages.note(
+            f"{where}: {min(new)} is not a label of the training set, so the values of 'y' are read as class indices, "
+            "counted from 0."
+        )
     elif any(int(value) != number[value] for value in values):
         messages.warn(
             messages.DoubtfulData,
-            f"{where}: {_validate.shown(_classes.in_order(values))} are read as class numbers, but are labels too",
-            "Give the labels as text, as y.astype(str) does",
+            f"{where}: the values {_validate.shown(_classes.in_order(values))} are read as class indices from 0, but "
+            "the training set also has them as labels of other classes",
+            "If the values are labels, give them as text, as in y.astype(str)",
         )
 
 

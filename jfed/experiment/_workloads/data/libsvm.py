@@ -40,7 +40,9 @@ def is_file(path: Path, options: Values) -> bool:
 def read(path: Path, options: Values) -> "SparseTable":
     """Reads a file, for which the options of tables mean nothing."""
     if odd := sorted(name for name, x in options.items() if x is not None and name != "task"):
-        raise ValueError(f"compare({odd[0]}=...): {path.name} is a LIBSVM file, and no table. Leave it out.")
+        raise ValueError(
+            f"compare({odd[0]}=...): this option is for tables, but {path.name} is a LIBSVM file. Leave out {odd[0]}."
+        )
     return data.read_libsvm(path)
 
 
@@ -56,13 +58,17 @@ def dense(rows: Any, fix: str) -> np.ndarray:
     count, width = rows.shape
     if 4 * count * width > _machine.host_memory() / 8:  # a comparison holds several copies
         raise ValueError(
-            f"compare(train): a model takes dense rows, and {count:,} of {width:,} features do not fit in memory. {fix}"
+            f"compare(train): a model needs dense inputs, but {count:,} dense rows of {width:,} features do not fit in "
+            f"memory. {fix}"
         )
     return rows.astype(np.float32).toarray()
 
 
 def _dense(rows: "SparseTable") -> "Table":
     is_whole = np.all(rows.y % 1 == 0) and np.abs(rows.y).max() < 2**31
-    x = dense(rows.x, "Give problem='logistic' or 'least_squares', which keep them sparse.")
+    x = dense(
+        rows.x,
+        "Give problem='logistic' or problem='least_squares' instead of a model, to keep the rows sparse.",
+    )
     examples = {"x": x, "y": rows.y.astype(np.int32 if is_whole else np.float32)}
     return data.Table(examples=examples, owner=None, names={}, classes=[], clients=[], missing={})

@@ -41,7 +41,10 @@ def given(partition: Any) -> Any:
 def applied(whole: Data, partition: Any) -> Data:
     """The data with the clients of a partition that `given` has returned."""
     if isinstance(whole.train, Population) or callable(whole.train):
-        raise ValueError("compare(partition): the data have their clients already. Leave it out, or give no clients.")
+        raise ValueError(
+            "compare(partition): the data are already divided into clients. Leave out partition, or give the examples "
+            "without clients."
+        )
     graph = whole.train if isinstance(whole.train, graphs.Graph) else None
     examples = whole.train if graph is None else {"y": graph.y}
     where = f"compare(partition={os.fspath(partition)!r})" if _is_file(partition) else "compare(partition)"
@@ -55,16 +58,19 @@ def applied(whole: Data, partition: Any) -> Data:
     lists = {name: rows for name, rows in lists.items() if len(rows)}
     rows = np.concatenate(list(lists.values()))
     if unused := length(examples) - len(np.unique(rows)):
-        messages.note(f"The partition gives {unused:,} of the {length(examples):,} training examples to no client.")
+        messages.note(
+            f"The partition gives {unused:,} of the {length(examples):,} training examples to no client, so they are "
+            "not used."
+        )
     if graph is not None:
         owner = _index_lists.owners(where, list(lists.values()), length(examples))
         return whole._replace(train=dataclasses.replace(graph, owner=owner, clients=list(lists)))
     if repeated := len(rows) - len(np.unique(rows)):
         messages.warn(
             messages.DoubtfulData,
-            f"{where}: it lists {repeated:,} rows once more, so examples that are held out from one client may train "
-            "another, and example-level DP counts each only once",
-            "Give each row to one client",
+            f"{where}: the partition lists {repeated:,} rows more than once, so one client may train on another's test "
+            "examples, and example-level DP understates their privacy loss",
+            "Give each row to only one client",
         )
     in_order = jax.tree.map(lambda x: np.asarray(x)[rows], examples)
     clients = data.population(in_order, [*map(len, lists.values())])
@@ -76,7 +82,9 @@ def check_number(whole: Data, number: Any) -> None:
     train = whole.train
     own = len(train.clients if isinstance(train, graphs.Graph) else train.size)
     if number not in (None, own):
-        raise ValueError(f"compare(num_clients={number}): the partition has {own} clients. Leave the number out.")
+        raise ValueError(
+            f"compare(num_clients={number}): the partition has {own} clients, not {number}. Leave out num_clients."
+        )
 
 
 def _is_file(partition: Any) -> bool:
@@ -86,20 +94,30 @@ def _is_file(partition: Any) -> bool:
 def _stored(where: str, file: str | os.PathLike) -> Any:
     path = _files.located(file)
     if not path.is_file():
-        raise ValueError(f"{where}: there is no such file. Give its path from the current folder.")
+        raise ValueError(
+            f"{where}: there is no such file. Give an absolute path, or a path relative to the current folder."
+        )
     if path.suffix.lower() in _PICKLES:
-        raise ValueError(f"{where}: such a file may run code when it is read. Save the index lists as JSON.")
+        raise ValueError(
+            f"{where}: jfed does not read this file format, since it may contain pickles, which can run code. Save the "
+            "clients' index lists as JSON."
+        )
     if path.suffix.lower() == ".txt":  # a dict as Python prints it, such as FedML's net_dataidx_map.txt
         try:
             return ast.literal_eval(path.read_text(encoding="utf-8-sig").strip())
         except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
-            raise ValueError(f"{where}: it holds no list or dict of numbers. Save the index lists as JSON.") from None
+            raise ValueError(
+                f"{where}: this file does not contain a Python list or dict of numbers. Save the clients' index lists "
+                "as JSON."
+            ) from None
     if path.suffix.lower() != ".npy":
         return _files.read_json(path)
     try:
         return np.load(path, allow_pickle=False)
     except (ValueError, EOFError) as error:
-        raise ValueError(f"{where}: it holds no plain array ({error}). Save the index lists as JSON.") from error
+        raise ValueError(
+            f"{where}: this file does not contain a plain NumPy array ({error}). Save the clients' index lists as JSON."
+        ) from error
 
 
 def _columns(examples: Any) -> dict[str, np.ndarray]:

@@ -85,7 +85,8 @@ def loaded(name: str) -> models.Pretrained:
     model = loading._unread_model(source_of(name), **options)
     if getattr(model, "before_logits", None) is None or not model.architecture.causal:
         raise ValueError(
-            f"compare(model={name!r}): it does not predict the next token. Name one such as distilbert/distilgpt2."
+            f"compare(model={name!r}): this model does not predict the next token. Use a causal language model, such "
+            "as distilbert/distilgpt2."
         )
     return model
 
@@ -123,11 +124,11 @@ def untrained(name: str, vocabulary: int, length: int) -> models.Pretrained:
     sizes = _USUAL | {"vocabulary_size": vocabulary, "context": length}
     sizes |= {key: options.pop(key) for key in settings if key in options}
     for key in sizes.keys() - {"tied"}:
-        _validate.at_least_one(family, key, sizes[key], "give a whole number")
+        _validate.at_least_one(family, key, sizes[key], f"write it as in {family}:{key}=N")
     if sizes["width"] % sizes["heads"]:
         raise ValueError(
-            f"compare(model={name!r}): its {sizes['heads']} heads must divide its width of {sizes['width']}. Give "
-            f"both, as in {family}:width=256,heads=4."
+            f"compare(model={name!r}): the model's {sizes['heads']} heads must divide its width of {sizes['width']}. "
+            f"Give a width that is a multiple of the heads, as in {family}:width=256,heads=4."
         )
     if family == "llama":  # as Llama's own code: two thirds of four times the width, up to a multiple of 256
         sizes.setdefault("hidden", -(-(8 * sizes["width"] // 3) // 256) * 256)
@@ -140,6 +141,7 @@ def _options(name: str, known: tuple[str, ...]) -> dict[str, Any]:
     written = _spelling.arguments_of(name[len(source_of(name)) + 1 :])
     if odd := {key for key, _ in written} - {*known}:
         raise ValueError(
-            f"compare(model={name!r}): it has no {min(odd) or 'unnamed value'}; {_by_name.hint(min(odd), known)}"
+            f"compare(model={name!r}): this model takes no argument {min(odd) or 'without a name'}; "
+            f"{_by_name.hint(min(odd), known)}"
         )
     return {key: _by_name.meant(key, _by_name.literal(value), *[False] * (key == "tied")) for key, value in written}

@@ -12,11 +12,15 @@ if TYPE_CHECKING:
     from jfed.data.table import Rules
     from jfed.experiment._workloads.data.record import Data
 
-_FIX = "Give public_data=FILE, or public_data=test if the test examples are public and no client's"
+_FIX = (
+    "Give public_data=FILE to compute these on public data, or public_data=test if the test examples are public and "
+    "belong to no client"
+)
 
 OF_CLIENTS = (
-    "the public test examples were held out from the clients, so the saved model would hold a part of each without "
-    "noise. Give public_data=FILE, or other clients' examples as test=FILE."
+    "the test examples that serve as public data were held out from the clients, so the saved model would contain "
+    "statistics of each client's data without noise. Give public_data=FILE, or give examples of other clients as "
+    "test=FILE."
 )
 
 
@@ -28,14 +32,17 @@ def exposed(source: "Data", blueprint: blueprints.Blueprint, *, symmetric_pixels
     taken = {
         "the vocabulary": bool(source.words),
         "the categories": rules is not None and any(isinstance(x, list) for x in rules.columns.values()),
-        "the means that fill gaps": rules is not None and bool(rules.gaps),
-        "the moments of the labels": blueprint.targets not in (None, blueprints.UNSCALED),
+        "the means that replace missing values": rules is not None and bool(rules.gaps),
+        "the mean and variance of the labels": blueprint.targets not in (None, blueprints.UNSCALED),
         "the moments for standardising": has_moments,
     }
     if not (names := [name for name, is_taken in taken.items() if is_taken]) and rules is None:
         return ""
     # Rules always hold the mean of each column, for gaps in a later table.
-    return f"the saved model would hold {' and '.join(names or ['the means'])} of all clients without noise. {_FIX}."
+    return (
+        f"the saved model would contain {' and '.join(names or ['the column means'])}, computed on the data of all "
+        f"clients without noise. {_FIX}."
+    )
 
 
 def with_rules_of_test(whole: "Data") -> "Data":
@@ -44,7 +51,8 @@ def with_rules_of_test(whole: "Data") -> "Data":
     test_x = np.asarray(examples_of(whole.test)["x"])
     if test_x.ndim != 2:
         raise ValueError(
-            "compare(public_data='test'): the windows of a series hold the same rows. Give public_data=FILE."
+            "compare(public_data='test'): the test windows of a time series overlap the training windows, so they "
+            "cannot count as public. Give public_data=FILE."
         )
     return with_rules_of(whole, test_x)
 

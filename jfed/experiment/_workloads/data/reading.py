@@ -105,7 +105,10 @@ def read(train: Any, test: Any, options: Values, name: str | None = None) -> Dat
       The data, whose `test` is None only if `train` are arrays and `test` is None.
     """
     if odd := {name for name in reader_options(train) if options.get(name) is not None} - {*_own_options(train)}:
-        raise ValueError(f"compare({min(odd)}=...): it is for a language model. Give a tokenizer too, or leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option applies only to the corpus of a language model. Give a tokenizer "
+            f"too, or leave out {min(odd)}."
+        )
     prior = options.get("prior", Prior())
     return alignment.with_prior(_with_public(train, test, options, name), prior)
 
@@ -122,25 +125,30 @@ def _with_public(train: Any, test: Any, options: Values, name: str | None) -> Da
     if whole.kind == "texts":
         if whole.vocabulary_of == "train" or not is_file:
             raise ValueError(
-                "compare(public_data=...): the vocabulary has been counted on the training texts. Give the paths of "
-                "both files, or read the texts with vocabulary_of=FILE."
+                "compare(public_data=...): the vocabulary has been counted on the training texts already, not on the "
+                "public ones. Give the training and the public texts as file paths, or read them with "
+                "data.read_words(..., vocabulary_of=FILE)."
             )
         return whole._replace(public=whole.test, shares_clients=whole.shares_clients and whole.vocabulary_of == "test")
     if is_test and (whole.test is None or isinstance(whole.test, float)):
         raise ValueError(
-            "compare(public_data='test'): each seed holds out other test examples. Give them, or public_data=FILE."
+            "compare(public_data='test'): there is no fixed test set to treat as public, since each seed holds out "
+            "other test examples. Give test examples as `test`, or give public_data=FILE."
         )
     if whole.rules is not None and whole.public is None:
         if not is_test:
             raise ValueError(
-                "compare(public_data=...): the table has been read already. Read it with like=, and give its arrays."
+                "compare(public_data=...): the training table was encoded without the public data, since it was read "
+                "beforehand or public_data is not a table's file. Give both the training table and the public table as "
+                "file paths."
             )
         whole = whole if options.get("prior", Prior()).kept.rules else public.with_rules_of_test(whole)
     if is_test or whole.public is not None:
         return whole._replace(public=whole.test if is_test else whole.public)
     if is_file:
         raise ValueError(
-            f"compare(public_data={source!r}): a file needs a table or texts beside it. Give test, or examples."
+            f"compare(public_data={source!r}): public_data can be a file only if the training data are a table or "
+            "texts. Give public_data='test', or give the public examples as arrays."
         )
     return whole._replace(public=examples(source, whole.classes))
 
@@ -162,7 +170,8 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     if time is not None:
         if not ({*of_reader("table")} <= {*_own_options(train)} or frames.is_frame(train)):
             raise ValueError(
-                f"compare(time={time!r}): it names a column of a file. Order the rows, and give split='time'."
+                f"compare(time={time!r}): `time` names a column, but the training data are not a table's file or a "
+                "DataFrame. Sort the examples by time yourself, and give split='time' instead."
             )
         in_time.setdefault("split", "time")
     prior = options.get("prior", Prior())
@@ -191,7 +200,8 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     if options.get("id") is not None:
         if time is not None or like is not None or is_whole:
             raise ValueError(
-                "compare(id=...): the parties' files take no time, problem or public file. Join them first."
+                "compare(id=...): tables that are joined by `id` cannot be used with time, problem or a file as "
+                "public_data. Join the parties' tables into one file first, and leave out id."
             )
         name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
         own = {name: options[name] for name in options.keys() & {*of_reader("table")} - {"download"}}
@@ -227,7 +237,10 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
                 train = alignment.recoded(alignment.OF_START, train, kept.rules)
             test = own_test if test is None else test
     if isinstance(train, graphs.Graph) and (in_time or is_whole):
-        raise ValueError(f"compare({min(in_time, default='problem')}=...): it does not apply to a graph. Leave it out.")
+        raise ValueError(
+            f"compare({min(in_time, default='problem')}=...): this option does not apply to a graph. Leave out this "
+            "option."
+        )
     if isinstance(train, data.SparseTable):
         if is_whole:
             rows = {"row": np.arange(len(train.y)), "y": train.y}
@@ -235,7 +248,7 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         train, test = libsvm.tables(train, test)
     if isinstance(train, data.Words):
         if test is not None:
-            raise ValueError("compare(test=...): these texts have their test part already. Leave it out.")
+            raise ValueError("compare(test=...): these texts already come with a test set. Leave out `test`.")
         whole = Data(train.train, train.test, name or "", "texts", data_set=data_set, clients=train.clients)
         whole = whole._replace(words=train.vocabulary, vocabulary_of=train.vocabulary_of)
     elif isinstance(train, data.Images):
@@ -257,11 +270,14 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     whole = whole._replace(test=examples(whole.test, whole.classes)) if _hugging_face.is_source(whole.test) else whole
     if partition is not None and time is not None:
         raise ValueError(
-            "compare(partition): `time` sorts the rows that it numbers. Name the clients by client=COLUMN."
+            "compare(partition): the partition lists row numbers, but `time` sorts the rows, which changes their "
+            "numbers. Name each row's client in a column, and give client=COLUMN instead of partition."
         )
     whole = whole if partition is None else partitions.applied(whole, partition)
     if (in_time or period is not None) and time is None:
-        messages.note("The rows are taken to be in the order of time. For a table, `time` names a column to sort by.")
+        messages.note(
+            "The rows are assumed to be in chronological order. For a table, give time=COLUMN to sort them by a column."
+        )
     if period is not None:
         return timeline.online(whole, period, of_online)
     if is_whole:
@@ -296,7 +312,10 @@ def _own_data(text: str, options: Values) -> tuple[Any, Any]:
     loaded = _own_part("data", text, options)
     train, test = loaded[:2] if _is_pair(loaded) else (loaded, None)
     if odd := {name for name in hugging_face.OPTIONS if options.get(name) is not None} - {*_own_options(train)}:
-        raise ValueError(f"compare({min(odd)}=...): it is not for the {type(train).__name__} of {text}. Leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option does not apply to the {type(train).__name__} that {text} provides. "
+            f"Leave out {min(odd)}."
+        )
     return train, test
 
 
@@ -308,7 +327,10 @@ def _is_pair(loaded: Any) -> bool:
     if isinstance(loaded, tuple) or not _is_data_set(loaded):
         return True
     if len(loaded) == 2:
-        messages.note("The list is read as a training and a test set. If it has two clients, return (clients, None).")
+        messages.note(
+            "The list of two data sets is read as a training set and a test set. If they are two clients, return "
+            "(clients, None) instead."
+        )
     return len(loaded) == 2
 
 
@@ -389,11 +411,17 @@ def _words(path: Path, test: Any, options: Values, vocabulary_of: Any, kept: Enc
         own["characters"] = _by_name.meant("characters", own["characters"], False)
     of_texts = {"text", "client", "vocabulary", "length", "characters"}
     if odd := own.keys() - {*of_texts, *of_reader("second table"), "validation"}:
-        raise ValueError(f"compare({min(odd)}=...): it is not for texts, whose next word is predicted. Leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option does not apply to next-word prediction on texts. Leave out "
+            f"{min(odd)}."
+        )
     own.pop("validation", None)
     if kept.words:
         cuts = kept.cuts_phrases
         own |= {"vocabulary": kept.words} | ({} if cuts is None else {"characters": _by_name.meant("", cuts, False)})
     if not (test is None or isinstance(test, str | os.PathLike | float)):
-        raise ValueError("compare(test=...): for texts it is a second file, or the share of each author's. Give one.")
+        raise ValueError(
+            "compare(test=...): for next-word prediction, test must be a file or a share. Give the path of a second "
+            "file, or the share of each author's texts to hold out, such as 0.2."
+        )
     return data.read_words(path, test=test, vocabulary_of=vocabulary_of, **own)

@@ -54,24 +54,33 @@ def read(
 
     own = with_columns({name: x for name, x in options.items() if name != "task"})
     if odd := own.keys() & {"node", "ends", "part"}:
-        raise ValueError(f"compare({min(odd)}=...): it is for a table of nodes. Give edges too, or leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option applies only to a table of a graph's nodes. Give the table of edges "
+            f"as `edges` too, or leave out {min(odd)}."
+        )
     if odd := own.keys() & {"vocabulary", "length", "characters"}:
         raise ValueError(
-            f"compare({min(odd)}=...): it is for texts. Give a tokenizer, or for words their column as `text`."
+            f"compare({min(odd)}=...): this option applies only to texts, but the data are read as a table. Give "
+            f"`tokenizer` for a language model, or text=COLUMN for next-word prediction, or leave out {min(odd)}."
         )
     is_file = isinstance(source, Path)
     if is_file and not source.exists():
-        raise ValueError(f"compare: there is no file {source}; give its path from the current folder.")
+        raise ValueError(
+            f"compare: there is no file {source}; give an absolute path, or a path relative to the current folder."
+        )
     if "label" not in own and frames.is_frame(source):
         raise ValueError("compare(train): a DataFrame needs the column to predict. Name it, as in label='outcome'.")
     if "label" not in own:
         raise ValueError(
-            f"compare({source}): name the column to predict, as in --label COLUMN, or of texts by --text; for a "
-            "language model give --tokenizer."
+            f"compare({source}): a table needs the column to predict, so name it with --label COLUMN. If the file "
+            "contains texts, give --text COLUMN for next-word prediction, or --tokenizer for a language model."
         )
     source, test = _splits(source, test)
     if isinstance(source, dict) and "client" in own:
-        raise ValueError(f"compare(client={own['client']!r}): each file is a client. Name that column in leave_out.")
+        raise ValueError(
+            f"compare(client={own['client']!r}): each file is already one client, so no column can name the clients. "
+            "Remove `client`, and list that column in leave_out."
+        )
     of_file = form_in(own)
 
     def in_order(file: Any, table: "Table") -> "Table":
@@ -122,13 +131,19 @@ def of_parties(source: Any, test: Any, options: Values, kept: "Rules | None", *,
     own = with_columns({name: x for name, x in options.items() if name != "task"})
     id, (source, test) = own.pop("id"), _splits(source, test)
     if not isinstance(source, dict) or "label" not in own:
-        raise ValueError(f"compare(id={id!r}): it joins a file for each party. Give their folder or dict, and a label.")
+        raise ValueError(
+            f"compare(id={id!r}): `id` joins the tables of several parties, so it needs a file for each party and a "
+            "label column. Give a folder or a dict of these files as the data, and label=COLUMN."
+        )
     of_files = {name: own.pop(name) for name in own.keys() & {*of_reader("second table"), "leave_out"}}
     of_files |= {name: own[name] for name in own.keys() & {"label", "missing"}} | {"id": id}
     named = [*own.get("words", ()), *filter(None, [own.get("client")])]
     train = _parties.joined(source, words=named, **of_files)
     if train.holder is None:
-        raise ValueError(f"compare(label={own['label']!r}): no party has this column. Check its name.")
+        raise ValueError(
+            f"compare(label={own['label']!r}): no party has this column. Give the name of the label column as it is "
+            "spelled in one of the parties' files."
+        )
     words = [*train.words, *{own["label"]} & {*named}]
     if isinstance(test, dict) and are_several(test):
         only = [name for name in train.frame if name != id]
@@ -164,7 +179,10 @@ def _splits(source: Any, test: Any) -> tuple[Any, Any]:
     elif test is None:
         test = of_source.get("test", of_source.get("validation"))
     if of_source.keys() >= {"test", "validation"}:
-        messages.note("The tables that are named for validation are left out. Runs validate on a share of training.")
+        messages.note(
+            "The validation tables are not used, since there are test tables too. Runs validate on a share of the "
+            "training rows instead."
+        )
     return of_source["train"], test
 
 
@@ -176,7 +194,10 @@ def _note_unread(source: Any, table: "Table", options: Values) -> None:
     named = [*table.rules.columns, table.rules.label, options.get("client", ""), *options.get("leave_out", ()), ""]
     known = {*map(_cells.folded, named)}
     if unread := [name for name in _sites.header(source, **options) if _cells.folded(name) not in known]:
-        messages.note(f"compare(public_data): it lacks the columns {_validate.shown(unread)}, which are left out.")
+        messages.note(
+            f"compare(public_data): the public table lacks the columns {_validate.shown(unread)}, so they are left out "
+            "of the training table too."
+        )
 
 
 def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table":
@@ -208,14 +229,17 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool = Fa
     """
     if "x" not in table.examples:
         raise ValueError(
-            "compare(train): the table has a leaf for each party; give `parties` to compare and not to read_table, or "
-            "give table.examples and your model."
+            "compare(train): this table was read with `parties`, so it has no single input 'x'. Pass `parties` to "
+            "compare instead of read_table, or give table.examples together with your own model."
         )
     if table.rules is not None and alignment.is_table(test):
         test = alignment.second_table("compare(test)", test, table.rules)
     test = alignment.inputs("compare(test)", test, table.rules)
     if isinstance(test, data.Table) and "y" not in test.examples:
-        raise ValueError("compare(test): the table has no column of labels; give one that has.")
+        raise ValueError(
+            "compare(test): the test table has no label column. Give a test table with the same label column as the "
+            "training table."
+        )
     if task == "regression" and isinstance(table.classes, _spellings.Numbered):  # such as the stars of reviews
         table = table._replace(classes=[], rules=table.rules and table.rules._replace(classes=[]))
     kind, rules = _task(table, test, task), table.rules
@@ -250,10 +274,14 @@ def _test_examples(test: "Table", clients: list[str], *, needs_clients: bool) ->
         return data.by_owner(test.examples, owner, num_clients=len(clients), allow_empty=True)
     if needs_clients:
         raise ValueError(
-            f"compare(test): it has the series {min(strangers)!r}. Put it in the first table, and give hold_out."
+            f"compare(test): the test table has the time series {min(strangers)!r}, which the training table lacks. To "
+            "test on an unseen series, put it in the training table and name it in hold_out."
         )
     if clients:
-        messages.note(f"The test rows of {min(strangers)!r} are of no client that trains, so all form one test set.")
+        messages.note(
+            f"The test table has rows of {min(strangers)!r}, which is not a training client, so the test rows of all "
+            "clients are pooled into one test set."
+        )
     return test.examples
 
 
@@ -265,11 +293,17 @@ def _task(table: "Table", test: Any, task: str | None) -> Literal["classes", "re
     y, label = table.examples["y"], table.rules.label if table.rules else "y"
     distinct = len(np.unique(y))
     if task not in (None, "classification", "regression"):
-        raise ValueError(f"compare(task={task!r}): choose classification or regression.")
+        raise ValueError(f"compare(task={task!r}): it must be 'classification' or 'regression'.")
     if distinct < 2:
-        raise ValueError(f"compare(label={label!r}): all rows have the same label; name another column.")
+        raise ValueError(
+            f"compare(label={label!r}): all rows have the same label, so there is nothing to predict. Name another "
+            "column as the label."
+        )
     if task == "regression" and table.classes:
-        raise ValueError(f"compare(task='regression'): {label!r} holds words, which are classes; leave the task out.")
+        raise ValueError(
+            f"compare(task='regression'): the column {label!r} contains text or categories, not numbers. Leave out "
+            "task to classify it, or name a numeric column as the label."
+        )
     if task is not None:
         return "regression" if task == "regression" else "classes"
     has_fractions = isinstance(test, data.Table) and np.any(test.examples["y"] % 1)
@@ -277,7 +311,7 @@ def _task(table: "Table", test: Any, task: str | None) -> Literal["classes", "re
         return "regression"
     if not table.classes and distinct - (_labels.NO_LABEL in y) > _classes.MOST:
         raise ValueError(
-            f"compare(label={label!r}): it holds {distinct} different whole numbers, which may be classes or amounts; "
-            "give --task classification or --task regression."
+            f"compare(label={label!r}): this column contains {distinct} different whole numbers, which may be classes "
+            "or regression targets. To say which, give --task classification or --task regression."
         )
     return "classes"

@@ -48,10 +48,16 @@ _OF_STATISTICS = (
     "server and DiLoCo; and else over the whole batch."
 )
 _REFUSED = {
-    "decay": "a strategy does not know the round. Give lr_schedule=cosine, or in Python a schedule of optax as "
-    "the learning_rate.",
-    "keep_optimizer": "a strategy always keeps its optimizer. Leave it out.",
-    **dict.fromkeys(("drop_last", "shuffle", "batches"), "a strategy draws its own batches. Leave it out."),
+    "decay": (
+        "a distributed training strategy cannot decay its learning rate by round. Give lr_schedule=cosine instead, or "
+        "in Python a schedule of optax as the learning_rate."
+    ),
+    "keep_optimizer": "a distributed training strategy always keeps its optimizer state. Leave out keep_optimizer.",
+    **dict.fromkeys(
+        ("drop_last", "shuffle", "batches"),
+        "this option is for federated clients, but a distributed training strategy draws its own batches. Leave out "
+        "this option.",
+    ),
 }
 
 
@@ -172,7 +178,10 @@ class Distributed(examples.Examples):
 
     def check_fleet(self, label: str) -> None:
         """Refuses any, since the steps of a strategy are timed on its devices."""
-        raise ValueError(f"compare(devices=...): a fleet simulates the time of {label}. Leave one of them out.")
+        raise ValueError(
+            f"compare(devices=...): {label} is timed on the devices that train it, so it cannot run on a simulated "
+            "fleet. Leave out the fleet, and options such as deadline that imply one."
+        )
 
     def description(self) -> Values:
         """Adds the number of devices."""
@@ -196,11 +205,16 @@ class Distributed(examples.Examples):
         return {"workers", *names("sgd", "recipe")}
 
     def _shapes_of_batch(self, batch_size: int) -> Tree:
-        _validate.at_least_one("compare", "batch_size", batch_size, "it counts the examples of all devices in a step")
+        _validate.at_least_one(
+            "compare",
+            "batch_size",
+            batch_size,
+            "give the number of examples that all devices together process in a step",
+        )
         if batch_size % self.devices:
             raise ValueError(
-                f"compare(batch_size={batch_size}): the {self.devices} devices share the batch of a step. Give a "
-                f"multiple of {self.devices}, such as {-(-batch_size // self.devices) * self.devices}."
+                f"compare(batch_size={batch_size}): a batch must divide evenly among the {self.devices} devices. Give "
+                f"a multiple of {self.devices}, such as {-(-batch_size // self.devices) * self.devices}."
             )
         first = self.clients.first_examples()
         return jax.tree.map(lambda x: jax.ShapeDtypeStruct((batch_size, *x.shape[1:]), jnp.result_type(x)), first)
@@ -242,22 +256,29 @@ def workload(request: Request) -> Distributed:
     with _processes.seen(is_together):
         available = _processes.device_count()
     devices = available if request.values["devices"] == "all" else request.values["devices"]
-    _validate.at_least_one("compare", "devices", devices, "give their number, such as 4")
+    _validate.at_least_one("compare", "devices", devices, "give the number of devices, such as 4")
     if is_together and devices != available:
         raise ValueError(
-            f"compare(devices={devices}, together=True): the processes have {available}. Give that number."
+            f"compare(devices={devices}, together=True): training together uses all devices of all processes, and "
+            f"there are {available}. Give devices={available}."
         )
     if devices > available:
         with _processes.seen(is_together):
-            cure = f"{_virtual.how_to_get(devices)}, or give fewer."
+            cure = f"{_virtual.how_to_get(devices)}, or lower `devices`."
         if devices == jax.device_count():
-            cure = "Give together=True to train on those of all processes."
-        raise ValueError(f"compare(devices={devices}): this process has {available}. {cure}")
+            cure = "Give together=True to train on the devices of all processes."
+        raise ValueError(
+            f"compare(devices={devices}): there are too few devices, since this process has {available}. {cure}"
+        )
     if of_clients := [name for name in _OF_CLIENTS if options.get(name) is not None]:
-        raise ValueError(f"compare({of_clients[0]}=...): a strategy draws its batches from all examples. Leave it out.")
+        raise ValueError(
+            f"compare({of_clients[0]}=...): this option needs clients, but a distributed training strategy draws its "
+            f"batches from all examples. Leave out {of_clients[0]}."
+        )
     if options.get("work") is not None:
         raise ValueError(
-            "compare(work=...): a strategy has no clients' work. Give `loss`, and options such as momentum."
+            "compare(work=...): `work` is the local training of clients, but a distributed training strategy has no "
+            "clients. Give `loss` and options such as optimizer or momentum instead."
         )
     has_clients = isinstance(examples.first_examples(options["train"]), Population)
     plain = examples.workload(request if has_clients else request._replace(options=options | {"num_clients": 1}))
@@ -286,20 +307,27 @@ def _check_values(values: Values, devices: int) -> None:
     name = _by_name.name_of(method)
     if not is_strategy(method):
         raise ValueError(
-            f"compare(devices=...): {name} is no strategy of training on several devices. Name one such as ring, "
-            "give a function of `mesh` or `workers`, or leave devices out."
+            f"compare(devices=...): {name} is not a strategy for training on several devices. Use a strategy such as "
+            "ring, or your own function with an argument `mesh` or `workers`, or leave out devices."
         )
     if values["epochs"] != 1:
-        raise ValueError("compare(epochs=...): a strategy counts a round in local_steps. Leave epochs out.")
+        raise ValueError(
+            "compare(epochs=...): a distributed training strategy measures a round in steps, not in epochs. Leave "
+            "epochs out, and give local_steps."
+        )
     if not _divides_devices(_by_name.declaration(method)) and values["workers"] != devices:
-        raise ValueError(f"compare(workers={values['workers']}): {name} has a worker on each device. Give devices.")
+        raise ValueError(
+            f"compare(workers={values['workers']}): {name} always has one worker on each device. Give devices instead "
+            "of workers."
+        )
     is_declared = _by_name.declaration(method).is_strategy
     unused = [] if "work" in takes or (is_declared and "optimizer" in takes) else list(_OF_OPTIMIZER)
     for option in unused + ["accumulate"] * (not is_declared):
         if values.get(option) is not None and option not in takes:
             raise ValueError(
-                f"compare({option}=...): {name} makes its own optimizer. Give it an argument of that name, or the "
-                "argument optimizer and the decorator @declare.strategy(NAME)."
+                f"compare({option}=...): {name} makes its own optimizer, so it would ignore this option. Add an "
+                f"argument `{option}` to the function, or add an argument `optimizer` and decorate the function with "
+                "@declare.strategy(NAME)."
             )
 
 
@@ -319,25 +347,33 @@ def _steps_in_a_call(step: Algorithm, values: Values) -> int:
     """The optimizer steps in a call of a strategy's round, as it declares them or as its algorithm does."""
     method, in_round = values["method"], values["local_steps"]
     name, declared = _by_name.name_of(method), _by_name.declaration(method)
-    _validate.at_least_one("compare", "local_steps", in_round, "it counts the steps of a round")
+    _validate.at_least_one("compare", "local_steps", in_round, "give the number of optimizer steps in a round")
     steps: Any = declared.steps or _declaration.of(step).steps
     if isinstance(steps, str):
         steps = ({own: x.default for own, x in _by_name.named(method).items()} | values).get(steps)
         _validate.at_least_one(
-            name, str(declared.steps), steps, "declare.strategy(steps=) names it, so give it a value"
+            name,
+            str(declared.steps),
+            steps,
+            "declare.strategy(steps=...) reads the number of steps from this argument, so give it a value",
         )
     if steps is None and "local_steps" in _by_name.takes(method):
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: {name} reads local_steps, but each call of its round counts as one step on one batch",
-            "Say how many it takes by @declare.strategy(NAME, steps='local_steps'), or steps=1",
+            f"compare: {name} has an argument local_steps, but does not declare its steps, so each call of its round "
+            "gets one batch and counts as one step",
+            "Declare the steps of a call with @declare.strategy(NAME, steps='local_steps'), or with steps=1",
         )
     if steps is None or in_round % steps == 0:
         return steps or 1
     found, fix = f"compare(local_steps={in_round}): {name} takes {steps} steps at a time", f"Give local_steps={steps}"
     if declared.is_strategy:
-        raise ValueError(f"{found}. {fix}, or a multiple.")
-    messages.warn(messages.DoubtfulComparison, f"{found}, and so {steps} times the steps of the others", fix)
+        raise ValueError(f"{found}. {fix}, or a multiple of {steps}.")
+    messages.warn(
+        messages.DoubtfulComparison,
+        f"{found}, which does not divide local_steps, so it takes {steps} times the steps of the other methods",
+        fix,
+    )
     return 1
 
 

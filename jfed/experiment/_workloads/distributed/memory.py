@@ -15,7 +15,9 @@ def check_one_device(model: Any) -> None:
     """A federated round holds at least the global model, a client's copy, and its gradient."""
     needed = 3 * tree.nbytes(jax.eval_shape(model.init, jax.random.key(0)))
     if needed > (available := accelerator_for(1).memory):
-        raise _refusal("a client needs", needed, available, "Take a smaller model, or lora=8")
+        raise _refusal(
+            "a client needs", needed, available, "Use a smaller model, or train only LoRA matrices with lora=8"
+        )
 
 
 def check_strategy(name: str, forecast: Forecast, choose: Callable[[], Choice | None]) -> None:
@@ -39,4 +41,4 @@ def check_strategy(name: str, forecast: Forecast, choose: Callable[[], Choice | 
 
 def _refusal(what: str, needed: float, available: float, advice: str) -> ValueError:
     size, room = map(_terminal.human_bytes, (needed, available))
-    return ValueError(f"compare(model): {what} {size} on a device, which has {room}. {advice}.")
+    return ValueError(f"compare(model): {what} {size} of memory on a device, but the device has only {room}. {advice}.")

@@ -34,7 +34,10 @@ def clients(scenario: Scenario, key: jax.Array, population: Population, test: Tr
     """
     keys, has_own_tests = jax.random.split(key, _STREAMS), isinstance(test, Population)
     if has_own_tests and len(test.size) != len(population.size):
-        raise ValueError("compare(test): it has other clients than `train`. Give test.examples, or use data.align.")
+        raise ValueError(
+            "compare(test): the test population and `train` have different numbers of clients. Give test.examples as "
+            "one common test set, or give both the same clients with data.align."
+        )
     of_inputs, of_labels = ([one for one in scenario.shift.each if one.tested == tested] for tested in (True, False))
     population = _changed(keys[_SHIFT], of_inputs, population, scenario.shifted)
     if has_own_tests:
@@ -161,7 +164,10 @@ def _changed(key: jax.Array, changes: Sequence, part: Tree, ids: Sequence[int] |
 
 def _some(rows: Rows, chosen: np.ndarray, name: str) -> Tree:
     if not chosen.any():
-        raise ValueError(f"compare: no test example is left for {name}. Give more of them, as by test=0.3.")
+        raise ValueError(
+            f"compare: no test example is left for {name}. Give a test set that includes such examples, or hold out a "
+            "larger share, as in test=0.3."
+        )
     return rows.at(chosen).part()
 
 
@@ -187,7 +193,8 @@ def _in_tasks(scenario: Scenario, key: jax.Array, part: Tree) -> Rows:
     if not scenario.stages.classes:
         if "stage" not in rows.examples:
             raise ValueError(
-                "compare(tasks='stage'): the test examples have no such leaf. Use data.in_stages for them."
+                "compare(tasks='stage'): the test examples have no array 'stage' that assigns them to tasks. Join the "
+                "test sets of the tasks with data.in_stages, which adds that array."
             )
         return rows
     stage = np.full(len(rows.owner), -1, np.int32)

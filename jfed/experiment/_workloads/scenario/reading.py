@@ -40,8 +40,12 @@ def scenario(
         return None
     _check_together(given)
     per_domain, replay = given.get("clients_per_domain", 1), given.get("replay", 0)
-    _validate.at_least_one("compare", "clients_per_domain", per_domain, "leave it out for one")
-    _validate.whole_number("compare", "replay", replay, "it is the number of examples that a client keeps")
+    _validate.at_least_one(
+        "compare", "clients_per_domain", per_domain, "leave it out to keep one client for each domain"
+    )
+    _validate.whole_number(
+        "compare", "replay", replay, "give the number of examples of earlier tasks that each client keeps"
+    )
     columns, sets = _tests(given.get("tests", {}), examples)
     without_stages = Scenario(
         given=given,
@@ -74,10 +78,16 @@ def without_effect(options: Values) -> set[str]:
 
 def _check_together(options: Values) -> None:
     for name in sorted(without_effect(options)):
-        raise ValueError(f"compare({name}=...): it has no effect by itself. Give {' or '.join(_NEEDS[name])} too.")
+        raise ValueError(
+            f"compare({name}=...): this option has no effect by itself. Give {' or '.join(_NEEDS[name])} too, or leave "
+            f"out {name}."
+        )
     for one, other in _APART:
         if one in options and other in options:
-            raise ValueError(f"compare({one}=..., {other}=...): a table shows only one of them. Leave one out.")
+            raise ValueError(
+                f"compare({one}=..., {other}=...): these options cannot be combined, since the table of results has "
+                f"columns for only one of them. Leave out {one} or {other}."
+            )
 
 
 def _listed(value: Any) -> list[Any]:
@@ -110,7 +120,8 @@ def ids_of(option: str, given: Any, names: Sequence[str], *, leaves_some: bool =
     ids = tuple(dict.fromkeys(int(known.get(str(one), one)) for one in listed))
     if not ids or (leaves_some and len(ids) == len(names)):
         raise ValueError(
-            f"compare({option}={_validate.shown(given)}): it names {len(ids)} of {len(names)} clients. Name some."
+            f"compare({option}={_validate.shown(given)}): this selects {len(ids)} of {len(names)} clients. Select at "
+            "least one client, and for hold_out or forget leave at least one client to train."
         )
     return ids
 
@@ -127,8 +138,9 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
             return registry.made("shift", one, {"num_classes": _classes(option, examples)} if needs_classes else {})
         if not isinstance(one, Change) and (not callable(one) or one in registry.functions("shift").values()):
             raise ValueError(
-                f"compare({option}={_validate.shown(one)}): this is no change of examples. Give a name such as "
-                "'rotate:30', data.changes.rotate(30), or a function (key, examples) -> examples."
+                f"compare({option}={_validate.shown(one)}): this value is not a transformation of examples. Give a "
+                "name such as 'rotate:30', a change such as data.changes.rotate(30), or a function (key, examples) -> "
+                "examples."
             )
         return one if isinstance(one, Change) else Change(one)
 
@@ -139,7 +151,9 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
 def _classes(option: str, examples: Tree) -> int:
     y = np.asarray(examples["y"] if isinstance(examples, Mapping) and "y" in examples else ())
     if y.ndim != 1 or y.dtype.kind not in "iu":
-        raise ValueError(f"compare({option}=...): it needs classes. Give each example one integer label 'y'.")
+        raise ValueError(
+            f"compare({option}=...): this value needs classification data. Give each example one integer label 'y'."
+        )
     return int(y.max()) + 1
 
 
@@ -149,7 +163,10 @@ def _by_label(option: str, value: Any) -> dict[str, Any]:
         return {str(name): one for name, one in value.items()}
     listed = _listed(value)
     if not all(isinstance(one, str) for one in listed) or len(set(listed)) < len(listed):
-        raise ValueError(f"compare({option}=...): each needs a name of its own for its column. Give a dict by name.")
+        raise ValueError(
+            f"compare({option}=...): each entry needs a unique name for its column in the table of results. Give a "
+            "dict from names to entries, as in {'rotated': 'rotate:30'}."
+        )
     return {"clean" if one.lower() == "none" else _spelling.after_files(one): one for one in listed}
 
 
@@ -169,7 +186,10 @@ def _tasks(
     listed = _listed(value)
     if len(listed) == 1 and isinstance(listed[0], str) and listed[0] == "stage":
         if not isinstance(examples, Mapping) or "stage" not in examples:
-            raise ValueError("compare(tasks='stage'): the examples have no such leaf. Join them by data.in_stages.")
+            raise ValueError(
+                "compare(tasks='stage'): the examples have no array 'stage' that assigns them to tasks. Join the "
+                "examples of the tasks with data.in_stages, which adds that array."
+            )
         return {f"task {i + 1}": None for i in range(int(np.max(examples["stage"])) + 1)}, ()
     if classes := classes_of_tasks(value, examples, labels):
         return {f"task {i + 1}": None for i in range(len(classes))}, classes
@@ -191,21 +211,30 @@ def classes_of_tasks(value: Any, examples: Tree, labels: Sequence[str]) -> tuple
     if len(listed) == 1 and isinstance(listed[0], int | float):
         count = _classes("tasks", examples)
         if not _validate.is_whole(listed[0], 1) or listed[0] > count:
-            raise ValueError(f"compare(tasks={listed[0]}): the data have {count} classes. Give 1 to {count} tasks.")
+            raise ValueError(
+                f"compare(tasks={listed[0]}): the data have {count} classes, and each task needs at least one. Give a "
+                f"whole number of tasks from 1 to {count}."
+            )
         classes = _even_tasks(np.asarray(examples["y"]), count, int(listed[0]))
     elif named := _labels_of_tasks(listed, labels):
         _classes("tasks", examples)
         if all(map(_validate.is_whole, listed)):
             raise ValueError(
-                f"compare(tasks={listed}): give one number of tasks, or their classes as in [[0, 1], [2]]."
+                f"compare(tasks={listed}): a flat list of numbers is ambiguous. Give one number of tasks, or a list of "
+                "classes for each task, as in [[0, 1], [2]]."
             )
         classes = named_classes("compare(tasks)", named, labels)
     elif listed:
         return ()
     if not classes or not all(map(len, classes)):
-        raise ValueError("compare(tasks=...): a list is empty. Give each task its classes, as in [[0, 1], [2, 3]].")
+        raise ValueError(
+            "compare(tasks=...): the list of tasks, or the class list of one task, is empty. Give each task its "
+            "classes, as in [[0, 1], [2, 3]]."
+        )
     if odd := [one for task in classes for one in task if not _validate.is_whole(one)]:
-        raise ValueError(f"compare(tasks=...): {odd[0]} is no label of the data. Give whole numbers from 0.")
+        raise ValueError(
+            f"compare(tasks=...): {odd[0]} is not a class of the data. Give the classes as whole numbers from 0."
+        )
     return tuple(tuple(map(int, task)) for task in classes)
 
 
@@ -227,7 +256,10 @@ def _even_tasks(y: np.ndarray, count: int, tasks: int) -> list[np.ndarray]:
     present, classes = np.unique(y[y >= 0]), np.array_split(np.arange(count), tasks)
     sizes = [np.isin(task, present).sum() for task in classes]
     if len(present) < tasks:
-        raise ValueError(f"compare(tasks={tasks}): the data have {len(present)} classes. Give at most so many tasks.")
+        raise ValueError(
+            f"compare(tasks={tasks}): only {len(present)} classes have examples, and each task needs at least one. "
+            f"Give at most {len(present)} tasks."
+        )
     return classes if min(sizes) > 0 and np.ptp(sizes) <= 1 else np.array_split(present, tasks)
 
 
@@ -245,10 +277,13 @@ def _lengths(value: Any, count: int, rounds: int) -> tuple[int, ...]:
     """The rounds of each stage."""
     lengths = _listed(value) * (count if len(_listed(value)) == 1 else 1)
     if len(lengths) != count or not all(_validate.is_whole(one, 1) for one in lengths):
-        raise ValueError(f"compare(stage_rounds={lengths}): there are {count} stages. Give each at least one round.")
+        raise ValueError(
+            f"compare(stage_rounds={lengths}): each of the {count} stages needs a whole number of rounds of at least "
+            f"1. Give one such number for all stages, or a list of {count}."
+        )
     if sum(lengths) != rounds:
         raise ValueError(
-            f"compare(rounds={rounds}): the stages have {_validate.shown(lengths)} rounds. Give rounds={sum(lengths)}, "
-            "or other stage_rounds."
+            f"compare(rounds={rounds}): the stages have {_validate.shown(lengths)} rounds, which do not add up to "
+            f"{rounds}. Give rounds={sum(lengths)}, or stage_rounds that add up to {rounds}."
         )
     return tuple(map(int, lengths))

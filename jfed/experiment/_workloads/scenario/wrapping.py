@@ -24,7 +24,7 @@ from jfed.experiment._workloads.scenario.records import Scenario
 from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
 from jfed.experiment.options import names
 
-NO_TEST = "compare(test=None): there is nothing to test on; give examples, or a share such as 0.2."
+NO_TEST = "compare(test=None): there is nothing to test on. Give test examples, or a share to hold out, as in test=0.2."
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
@@ -68,8 +68,8 @@ class InScenario(Workload):
         evaluation = self._inner.evaluation(algorithm, declared, values)
         if evaluation.of_newcomers is not None and not declared.global_model and self.clients.scenario.tasks:
             raise ValueError(
-                f"compare(hold_out=...): {declared.name} has no global model for clients that are held out from all "
-                "tasks. Leave out hold_out, or this method."
+                f"compare(hold_out=...): {declared.name} has no global model, so with `tasks` it has no model to test "
+                "on the held-out clients. Leave out hold_out, or remove this method."
             )
         return evaluation
 
@@ -185,8 +185,9 @@ def in_scenario(plain: Workload, request: Request) -> Workload:
     if _hides_classes(plain, scenario) and (values.get("loss") is not None or _has_own_metrics(request)):
         messages.warn(
             messages.Notice,
-            "compare(tasks): your own loss or metrics also get the logits of classes that are still to come",
-            "Leave them out, or rule those classes out by batch['stage'], the number of the present task",
+            "compare(tasks): jfed masks the logits of the classes of later tasks, but not for your own loss or metrics",
+            "Use the default loss and metrics, or mask those classes yourself using batch['stage'], the index of the "
+            "current task",
         )
     workload = _wrapped(plain, scenario, request)
     return _without_unseen(workload) if scenario.held_out or scenario.leaving else workload
@@ -244,6 +245,12 @@ def _check_tests(clients: ScenarioClients, has_evaluate: bool) -> None:
         raise ValueError(NO_TEST)
     if scenario.columns in ("clients", "domains") and not clients.have_own_tests:
         fix = "Leave out hold_out" if scenario.held_out else "Give test=0.2"
-        raise ValueError(f"compare(tests={scenario.columns!r}): they have no test examples of their own. {fix}.")
+        raise ValueError(
+            f"compare(tests={scenario.columns!r}): a column for each client or domain needs test examples for each, "
+            f"but the clients have no test examples of their own. {fix}."
+        )
     if scenario.columns == "clients" and has_evaluate:
-        raise ValueError("compare(tests='clients'): your evaluation takes all clients at once. Give tests='domains'.")
+        raise ValueError(
+            "compare(tests='clients'): your function `evaluate` scores all clients at once, so it cannot fill a column "
+            "for each client. Give tests='domains', which calls the function for each client of the data."
+        )

@@ -42,7 +42,10 @@ def write(
     trained = params()
     shapes = jax.eval_shape(model.init, jax.random.key(0))
     if _processes.by_first("export", lambda: jax.tree.structure(trained) != jax.tree.structure(shapes)):  # type: ignore[operator]
-        messages.note(f"The run in {folder} trains other arrays than the model's, so it is not exported.")
+        messages.note(
+            f"The run in {folder} is not exported for transformers, since the parameters that its method trains have "
+            "another structure than the model's."
+        )
         return False
     if isinstance(model, models.Part) and _processes.count() > 1:  # its matrices are small, and are computed with
         trained = _sharding.on_first_host(trained)

@@ -65,8 +65,10 @@ def warn_of_shards(sources: Sequence[Any]) -> None:
         start = os.path.commonprefix(list(map(str, for_training))).rstrip("0123456789")
         messages.warn(
             messages.DoubtfulData,
-            f"compare: the {len(paths)} files look like the shards of one corpus, and each trains a model of its own",
-            f"To train one model on all, give their folder, or '{start}*{paths[0].suffix}' in quotation marks",
+            f"compare: the {len(paths)} files look like the shards of one corpus, but each file is treated as a "
+            "separate data set and trains its own model",
+            f"To train one model on all files, give their folder, or the pattern '{start}*{paths[0].suffix}' in "
+            "quotation marks",
         )
 
 
@@ -79,10 +81,14 @@ def read(options: Values, models: Sequence[Any]) -> Data:
     source, test = options["train"], options.get("test")
     unused = {*names("reader"), *_OF_TIME_SERIES, "protocol", "public_data"} - {*of_reader("corpus"), "download"}
     if odd := {name for name in unused if options.get(name) is not None}:
-        raise ValueError(f"compare({min(odd)}=...): it is not for the corpus of a language model. Leave it out.")
+        raise ValueError(
+            f"compare({min(odd)}=...): this option is not for the corpus of a language model. Leave out {min(odd)}."
+        )
     length, tokens = options.get("length", _LENGTH), options.get("test_tokens", OPTIONS["test_tokens"].default)
-    _validate.at_least_one("compare", "length", length, f"{_LENGTH} tokens are usual")
-    _validate.at_least_one("compare", "test_tokens", tokens, "an evaluation reads at most so many")
+    _validate.at_least_one("compare", "length", length, f"give the number of tokens in a sequence, such as {_LENGTH}")
+    _validate.at_least_one(
+        "compare", "test_tokens", tokens, "give the largest number of tokens that an evaluation reads"
+    )
     prior = options.get("prior", Prior())
     name, tokenizer = _tokenizer(options.get("tokenizer"), models, resumes=prior.begun is not None)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
@@ -141,8 +147,9 @@ def _with_characters(kept: str, read: Callable[..., _corpus.Corpus], like: _corp
         return corpus
     if new := sorted({*corpus.characters} - {*kept}):
         raise ValueError(
-            f"compare(start_from): the text has the characters {_validate.shown(new)}, for which the model has no "
-            "tokens. Remove them, or train both models with tokenizer=bytes."
+            f"compare(start_from): the text has the characters {_validate.shown(new)}, for which the saved model has "
+            "no tokens. Remove these characters from the text, or train the saved model again with tokenizer=bytes and "
+            "use that here too."
         )
     return read(like=corpus._replace(characters=kept))
 
@@ -185,15 +192,22 @@ def _tokenizer(given: Any, models: Sequence[Any], *, resumes: bool) -> tuple[str
     """The name of the tokenizer, and what the reader takes for it; by default that of the pretrained models."""
     of_models = sorted(set(filter(None, map(pretrained.tokenizer_of, models))))
     if given is None and len(of_models) > 1:
-        raise ValueError(f"compare(model): all models must read the same tokens. Give tokenizer={of_models[0]}.")
+        raise ValueError(
+            "compare(model): the models have different tokenizers, but one comparison uses only one. Give "
+            f"tokenizer={of_models[0]} if the models share their vocabulary, or run a comparison for each model."
+        )
     given = next(iter(of_models), None) if given is None else given
     if given in _PLAIN and (trained := [pretrained.source_of(model) for model in models if pretrained.is_name(model)]):
-        raise ValueError(f"compare(tokenizer={given}): {min(trained)} was trained with its own. Leave it out.")
+        raise ValueError(
+            f"compare(tokenizer={given}): the model {min(trained)} was trained with its own tokenizer, and needs that "
+            "one. Leave out tokenizer."
+        )
     if given is None:
         return "", None
     if not isinstance(given, str | os.PathLike):
         raise ValueError(
-            f"compare(tokenizer={type(given).__name__}): give its name or its folder, which results record."
+            f"compare(tokenizer={type(given).__name__}): a tokenizer object cannot be recorded with the results. Give "
+            "the tokenizer's Hugging Face name or its folder."
         )
     if given in _PLAIN:
         return str(given), str(given)
@@ -213,8 +227,11 @@ def _check_tokens(name: str, tokenizer: Any, source: str, *, resumes: bool) -> N
     except ValueError:  # it has none, so that one must be given
         return
     others = len(own.items() - tokenizer.inner.get_vocab().items())
-    what = f"compare(tokenizer={name}): {source} was trained with other numbers for {others:,} of {len(own):,} tokens"
-    fix = "Leave out the tokenizer, so that the model takes its own"
+    what = (
+        f"compare(tokenizer={name}): {source} was trained with other token ids than this tokenizer's for {others:,} of "
+        f"its {len(own):,} tokens"
+    )
+    fix = "Leave out the tokenizer, so that the model uses its own"
     if 2 * others > len(own) and not resumes:
         raise ValueError(f"{what}. {fix}.")
     if others:
@@ -227,13 +244,19 @@ def _with_a_window(source: Any, windows: Windows) -> Windows:
         raise _too_short(source, windows, "an example")
     unused = 1 - len(windows) * windows.length / len(windows.tokens)
     if unused > _HELD_OUT and len(windows.size) > 1:
-        messages.note(f"{unused:.0%} of the tokens fill no whole window of their client. A lower length uses more.")
+        messages.note(
+            f"{unused:.0%} of the tokens are not used, since they do not fill a whole sequence at their client. Lower "
+            "`length` to use more of them."
+        )
     return windows.of_clients(windows.size > 0)
 
 
 def _split(source: Any, windows: Windows, share: Any, tested: int) -> tuple[Windows, Windows]:
     if share is not None and not (isinstance(share, float) and 0 < share < 1):
-        raise ValueError(f"compare(test={_validate.shown(share)}): for a corpus give a second file, or a share as 0.1.")
+        raise ValueError(
+            f"compare(test={_validate.shown(share)}): for a corpus it must be a file or a share. Give the path of a "
+            "second file, or a share to hold out, such as 0.1."
+        )
     count = min(_HELD_OUT * len(windows), tested) if share is None else share * len(windows)
     train, held = windows.split(max(int(count), 1))
     if not len(held):
@@ -242,7 +265,7 @@ def _split(source: Any, windows: Windows, share: Any, tested: int) -> tuple[Wind
 
 
 def _too_short(source: Any, windows: Windows, needed: str) -> ValueError:
-    whose = "no client's text is" if len(windows.size) > 1 else f"its {len(windows.tokens):,} tokens are not"
+    whose = "no client's text is long" if len(windows.size) > 1 else f"its {len(windows.tokens):,} tokens are not"
     return ValueError(
-        f"{source}: {whose} enough for {needed}, of length={windows.length}. Give a lower length, or more text."
+        f"{source}: {whose} enough for {needed} at length={windows.length}. Give a lower length, or more text."
     )

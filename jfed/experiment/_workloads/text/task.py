@@ -73,8 +73,13 @@ def language_task(
     (1, 2)
     """
     if not isinstance(train, Population | Source):
-        raise ValueError("language_task(train): it has no clients. Give data.population(examples, sizes), or a Source.")
-    _validate.at_least_one("language_task", "test_batch", test_batch, "32 is the default")
+        raise ValueError(
+            "language_task(train): these examples are not divided into clients. Give data.population(examples, sizes), "
+            "or a data.Source."
+        )
+    _validate.at_least_one(
+        "language_task", "test_batch", test_batch, "give the number of test examples to evaluate at once, such as 32"
+    )
     in_memory = train if isinstance(train, Population) else with_one_example(train)
     return LanguageTask(
         clients=Clients(in_memory, test, len(train.size), None, test_batch=test_batch),
@@ -126,11 +131,14 @@ class LanguageTask(Workload):
         """Gives the runs of each seed their sampler, and their examples on the mesh."""
         if values["tune"] or (values["grid"] and (self.mesh, self.at_end, self.throughput) != (None, None, None)):
             raise ValueError(
-                f"compare({'tune' if values['tune'] else 'grid'}=...): this language_task cannot run it. Give its "
-                "values as `settings`."
+                f"compare({'tune' if values['tune'] else 'grid'}=...): this language_task does not support such a "
+                "hyperparameter search. Give the values to try as `settings`."
             )
         if self.batches is not None and "work" in _by_name.takes(values["method"]):
-            raise ValueError("language_task(batches=...): a federated method draws its own. Leave it out.")
+            raise ValueError(
+                "language_task(batches=...): `batches` is for distributed training strategies, but a federated method "
+                "draws its own batches. Leave out batches."
+            )
         if isinstance(self.train, Source):
             check_streamed(values)
 
@@ -167,7 +175,10 @@ def check_request(request: Request) -> None:
     asked = [name for name in names("scenario") if request.values.get(name) is not None]
     if asked or request.validates:
         option = asked[0] if asked else "result"
-        raise ValueError(f"compare({option}=...): a language_task has decided its examples. Leave it out.")
+        raise ValueError(
+            f"compare({option}=...): this option would change or split the examples, but a language_task has fixed "
+            f"training and test examples. Leave out {option}."
+        )
 
 
 def _repeating_first_example(batch_size: int) -> Sampler:

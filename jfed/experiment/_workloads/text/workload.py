@@ -43,7 +43,7 @@ _RATE_AT = "learning rate at"  # a value that no function can name
 _OF_A_ROW = ("round", "seconds", "train_loss", "gradient_norm", "learning_rate", "tokens_per_second", "mfu")
 _TOTALS = ("trained_tokens", "bytes_up", "bytes_down", "bytes_sent")
 _OF_A_STEP = ("steps_a_round", "step_bytes", "step_seconds", "device_bytes", "pipeline_bubble")
-_IN_MEMORY_ONLY = "needs all examples in memory, and this corpus is streamed. Leave it out."
+_IN_MEMORY_ONLY = "needs all examples in memory, but this corpus is streamed."
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
@@ -212,7 +212,10 @@ def workload(request: Request, *, merges_lora: bool = True) -> _Language:
     text = request.data.text
     assert text is not None
     if request.options["train"] is not request.data.train and not text.is_in_memory:
-        raise ValueError(f"compare: another partition {_IN_MEMORY_ONLY}")
+        raise ValueError(
+            f"compare: repartitioning the clients {_IN_MEMORY_ONLY} Leave out partition and num_clients, to keep the "
+            "clients of the corpus."
+        )
     has_devices = request.values.get("devices") is not None
     plain = batches.workload(request) if has_devices else examples.workload(request)
     logits = _checked_logits(plain, text)
@@ -237,10 +240,13 @@ def workload(request: Request, *, merges_lora: bool = True) -> _Language:
         "unit": "tokens",
     }
     fields |= {"has_own_batches": has_devices, "keeps_checkpoint": has_devices, "keeps_weights": True}
-    fields["refuses"] = dict(plain.refuses) | {"augment": "it is not for a language model. Leave it out."}
+    fields["refuses"] = dict(plain.refuses) | {
+        "augment": "augmentation does not apply to a language model. Leave out augment."
+    }
     if text.tokenizer in ("", "characters"):
         fields["exposes"] = (
-            "the vocabulary comes from the training data without noise. Give a fixed one, as tokenizer=bytes."
+            "the vocabulary is built from the training data without noise. Give a tokenizer with a fixed vocabulary, "
+            "such as tokenizer=bytes."
         )
     return _OnDevices(**fields) if has_devices else _AtClients(**fields)
 
@@ -250,24 +256,29 @@ def _checked_logits(plain: examples.Examples, text: Text) -> int:
     shape = objective.output_shape(plain.model, plain.clients.first_examples()["x"])
     if shape is not None and shape[:-1] != (text.train.length,) and "loss" not in plain.options:
         raise ValueError(
-            f"compare(model): it returns {list(shape)} for a text, and no logits for each token. Name a language model "
-            "such as transformer; or if the file is a table, the column to predict as label."
+            f"compare(model): the model returns the shape {list(shape)} for a text, so it has no logits for each "
+            "token. Use a language model such as transformer, or if the file is a table, name the column to predict "
+            "with label=COLUMN."
         )
     if shape and shape[-1] <= text.largest:
-        fix = "Let the model take an argument vocab_size"
+        fix = "Let the model take an argument vocab_size, and return that many logits"
         if not text.tokenizer:
             fix += ", or give the token_dtype with which the file was written"
         raise ValueError(
-            f"compare(model): the text has the token {text.largest:,}, and the model {shape[-1]:,} logits. {fix}."
+            f"compare(model): the text has the token id {text.largest:,}, but the model has only {shape[-1]:,} logits. "
+            f"{fix}."
         )
     return shape[-1] if shape else text.vocabulary
 
 
 def _streamed(request: Request, clients: Clients, windows: Windows) -> _Streamed:
     if asked := [name for name in (*names("scenario"), "partition") if request.values.get(name) is not None]:
-        raise ValueError(f"compare({asked[0]}=...): it {_IN_MEMORY_ONLY}")
+        raise ValueError(f"compare({asked[0]}=...): this option {_IN_MEMORY_ONLY} Leave out {asked[0]}.")
     if not isinstance(clients.validation, float) or isinstance(clients.test, float):
-        raise ValueError(f"compare: a choice of further test or validation data {_IN_MEMORY_ONLY}")
+        raise ValueError(
+            f"compare: giving validation examples, or a test share for one method or setting, {_IN_MEMORY_ONLY} Give "
+            "validation as a share, and give test once for the whole comparison."
+        )
     held = min(int(clients.validation * len(windows)), length(examples_of(clients.test)))
     of_source = None if "validation" in request.options else request.data.text and request.data.text.validation
     for_tuning_on = windows.split(max(held, 1)) if of_source is None else (windows, of_source)
@@ -301,16 +312,19 @@ def check_streamed(values: Values) -> None:
     """Refuses the methods and options that read more of a client's examples than its round gets."""
     method, declared = _by_name.name_of(values["method"]), _by_name.declaration(values["method"])
     if declared.before_test or declared.adapt or declared.gradients or declared.clients == "pooled":
-        raise ValueError(f"compare(methods): {method} {_IN_MEMORY_ONLY}")
+        raise ValueError(f"compare(methods): {method} {_IN_MEMORY_ONLY} Leave out this method.")
     if asked := [name for name in (*names("privacy"), "epsilon", "attack") if values.get(name)]:
-        raise ValueError(f"compare({asked[0]}=...): it {_IN_MEMORY_ONLY}")
+        raise ValueError(f"compare({asked[0]}=...): this option {_IN_MEMORY_ONLY} Leave out {asked[0]}.")
 
 
 def _windows_of_a_round(values: Values) -> int:
     """How many of a client's windows are streamed."""
     check_streamed(values)
     if not _validate.is_whole(values.get("local_steps"), 1):
-        raise ValueError("compare: this corpus is too large for a whole epoch in each round. Give local_steps=10.")
+        raise ValueError(
+            "compare: this corpus is too large for the clients to train a whole epoch in each round. Give a number of "
+            "local steps, as in local_steps=10."
+        )
     return values["local_steps"] * values["batch_size"]
 
 
