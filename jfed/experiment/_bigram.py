@@ -62,7 +62,10 @@ def bigram(*, discount: float = 0.75, vocabulary_size: int | None = None) -> Alg
     Its evaluation counts, and its rounds train nothing, so its curve is a level line.
     """
     if vocabulary_size is None:
-        raise ValueError("compare(bigram): it predicts words. Give data=shakespeare_words, or a table and its `text`.")
+        raise ValueError(
+            "compare(bigram): it predicts words, so it needs text data. Give data=shakespeare_words, or give a table "
+            "as `data` and the name of its text column as `text`."
+        )
     _validate.within("bigram", "discount", discount, 1e-9, 1.0, "0.75 is usual")
     return Algorithm(
         init=lambda params: params, round=lambda state, cohort, key: (state, {}), params=lambda state: state

@@ -148,8 +148,9 @@ def call(function: Callable, values: Mapping[str, Any]) -> Any:
         name = getattr(_marks.behind_partial(function), "__name__", "a function")
         of_server = "give server_data=0.1, or " * bool(OF_SERVER_DATA & {*missing})
         raise ValueError(
-            f"compare: {name} needs {', '.join(missing)}; {of_server}give each "
-            f"a value, as in {missing[0]}=..., or write a function of the work that makes the method."
+            f"compare: {name} needs {', '.join(missing)}, which you have not given. To run it, {of_server}give each "
+            f"missing argument a value, as in {missing[0]}=..., or call it from a function of your own that supplies "
+            "the values."
         )
     return function(**keywords)
 

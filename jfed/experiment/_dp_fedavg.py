@@ -23,15 +23,19 @@ def _sampler(cohort: int | None, num_clients: int, steps: Any) -> Sampler:
     if cohort is None or cohort == num_clients:
         return sampling.full(steps=steps)
     if cohort > num_clients:
-        raise ValueError(f"dp_fedavg(cohort={cohort}): the population has {num_clients} clients; take fewer.")
+        raise ValueError(
+            f"dp_fedavg(cohort={cohort}): a round cannot sample more clients than exist, and the population has "
+            f"{num_clients} clients. Give a cohort of at most {num_clients}."
+        )
     return poisson_sampler(cohort, num_clients, steps)
 
 
 def _check(sampler: Any) -> None:
     if sampler is not _poisson:
         raise ValueError(
-            "dp_fedavg(sampler=...): its noise is computed for its own Poisson sampling; give your sampler or cohorts "
-            "to the other methods only, or give fedavg summed_as=privacy.gaussian(...)."
+            "dp_fedavg(sampler=...): DP-FedAvg calibrates its noise for its own Poisson sampling, so it cannot use "
+            "another sampler. Give `sampler` or `cohorts` to the other methods only, or use fedavg with "
+            "summed_as=privacy.gaussian(...)."
         )
 
 
@@ -102,11 +106,15 @@ def dp_fedavg(
       The method, whose guarantee holds for the sampler that it declares.
     """
     if "summed_as" in options:
-        raise ValueError("dp_fedavg(summed_as=...): it sums with its own noise; give yours to the other methods only.")
+        raise ValueError(
+            "dp_fedavg(summed_as=...): DP-FedAvg sums the updates with its own Gaussian mechanism, so it cannot use "
+            "yours. Give `summed_as` to the other methods only."
+        )
     if delta is None and delta_of(num_clients) > _LARGE_DELTA:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"dp_fedavg: {num_clients} clients make delta {delta_of(num_clients):.2g}, which promises little",
+            f"dp_fedavg: with the default formula, {num_clients} clients make delta {delta_of(num_clients):.2g}, which "
+            "is too large for a meaningful privacy guarantee",
             "Give delta=1e-5, or use more clients",
         )
     sampler = _sampler(cohort, num_clients, work.steps)

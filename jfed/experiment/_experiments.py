@@ -100,21 +100,34 @@ def _reserve_devices(experiments: list[Values]) -> None:
 def _overridden(document: Values, given: Values) -> Values:
     """The options of a file under those of the command line."""
     if "methods" in given:
-        raise ValueError("compare(--methods): the file's experiments name their methods. Edit it, or give --show.")
+        raise ValueError(
+            "compare(--methods): the config file defines experiments that name their own methods, so --methods cannot "
+            "be used. Edit the methods in the file, or give --show to choose which methods the tables show."
+        )
     if not document[KEY]:
-        raise ValueError(f"compare({KEY}): there are none. Name one, as in main: {{against: FedAvg}}.")
+        raise ValueError(
+            f"compare({KEY}): the `{KEY}` section of the config file is empty. Add at least one experiment to it, as "
+            f"in main: {{against: FedAvg}}."
+        )
     given = {name: x for name, x in given.items() if name != KEY}
     experiments: Values = {}
     for name, own in document[KEY].items():
         if not _paper.NAME.fullmatch(str(name)) or str(name).lower() in (_folder.CODE, *map(str.lower, experiments)):
             raise ValueError(
-                f"compare({KEY}): {name!r} cannot name a folder of its own. Write one such as table_1, without spaces."
+                f"compare({KEY}): each experiment gets a folder of its name, but {name!r} is not a valid folder name "
+                "or is already in use. Rename the experiment, for example to table_1, without spaces."
             )
         if not isinstance(own, Mapping | None):
-            raise ValueError(f"compare({KEY}): {name} must hold options by name, such as rounds: 100, or none.")
+            raise ValueError(
+                f"compare({KEY}): the experiment {name} in the config file is not a mapping of options. Write its "
+                "options by name, such as rounds: 100, or leave the entry empty."
+            )
         own = {str(option).lstrip("-").replace("-", "_"): x for option, x in (own or {}).items()}
         if odd := own.keys() & {*_OF_THE_FILE}:
-            raise ValueError(f"compare({KEY}): {min(odd)} is the same for all of them. Move it out of {name}.")
+            raise ValueError(
+                f"compare({KEY}): the option {min(odd)} is the same for all experiments, so one experiment cannot set "
+                f"it. Move it out of the experiment {name}, to the top level of the config file."
+            )
         experiments[str(name)] = {n: x for n, x in _under(own, given).items() if n not in given}
     return _under(document, given) | {KEY: experiments}
 
@@ -170,7 +183,10 @@ def _by_label(methods: list[Any], known: Values) -> Values:
         else:
             labelled[registry.method(one)[0]] = one
     if len(labelled) < len(methods):
-        raise ValueError(f"compare(methods={methods}): each needs its own label; write LABEL=METHOD.")
+        raise ValueError(
+            f"compare(methods={methods}): two methods have the same label, but each needs its own label. Write one of "
+            "them as LABEL=METHOD, with a new label."
+        )
     return labelled
 
 
@@ -180,7 +196,10 @@ def _settings(labels: Any, of_file: Any) -> Values:
     labelled = {label: one for label, one in entries.items() if isinstance(one, Mapping)}
     for label in _validate.listed(labels):
         if not isinstance(label, str) or label not in labelled:
-            raise ValueError(f"compare(settings): the file has no setting {label!r}. Choose among {list(labelled)}.")
+            raise ValueError(
+                f"compare(settings): the config file has no setting {label!r}. Choose among {list(labelled)}, or "
+                "define that setting under `settings` at the top level of the file."
+            )
     lists = {name: one for name, one in entries.items() if name not in labelled}
     return {label: labelled[label] for label in _validate.listed(labels)} | lists
 
@@ -189,7 +208,8 @@ def _checked_names(chosen: list[str], document: Values) -> list[str]:
     for name in chosen:
         if name not in document[KEY]:
             raise ValueError(
-                f"compare(--experiments {name}): the file has none such; {_by_name.hint(name, document[KEY])}"
+                f"compare(--experiments {name}): the config file has no experiment of this name; "
+                f"{_by_name.hint(name, document[KEY])}"
             )
     if (
         "job" in document
@@ -197,7 +217,8 @@ def _checked_names(chosen: list[str], document: Values) -> list[str]:
         and not (isinstance(document["job"], Mapping) and [*document["job"]] == ["seed"])
     ):
         raise ValueError(
-            f"compare(--job): it counts the runs of one experiment. Give --experiments {chosen[0]}, or --seed."
+            "compare(--job): a job selects runs of a single experiment, but several experiments would run. Choose "
+            f"one, as in --experiments {chosen[0]}, or split the work with --seed instead of --job."
         )
     return chosen
 
@@ -216,16 +237,28 @@ def _writes_nothing(document: Values) -> bool:
 def _checked_folder(document: Values, resumes: bool) -> Path:
     if not document.get("out"):
         if resumes:
-            raise ValueError("compare: there is nothing to resume. Give the folder as --out.")
+            raise ValueError(
+                "compare: there is nothing to resume, because no output folder is given. Give the folder of the "
+                "earlier runs as --out."
+            )
         return Path("runs") if _writes_nothing(document) else new_folder()
     folder = _files.stored(str(document["out"]))
     if _paper.is_paper(folder) and not resumes and not _writes_nothing(document):
-        raise ValueError(f"compare({folder}): holds runs already; continue them with --resume or choose another --out.")
+        raise ValueError(
+            f"compare({folder}): this folder holds runs already. Continue them with --resume, or choose another --out."
+        )
     others = [path.name for path in folder.iterdir() if not path.name.startswith(".")] if folder.is_dir() else []
     others = [name for name in others if name != f"{_paper.INDEX}.tmp"]
     if others and not _paper.is_paper(folder):
-        cure = f"choose another --out, and give --reuse {folder}" if "cells.json" in others else "choose another --out"
-        raise ValueError(f"compare({folder}): holds {min(others)} but no experiments; {cure}.")
+        cure = (
+            f"choose another --out, and give --reuse {folder} to copy the runs that match"
+            if "cells.json" in others
+            else "choose another --out"
+        )
+        raise ValueError(
+            f"compare({folder}): this folder contains {min(others)} but no experiments of a config file, so jfed will "
+            f"not write to it. To run the experiments, {cure}."
+        )
     return folder
 
 
@@ -242,8 +275,8 @@ def _mark_outdated(folder: Path, versions: Mapping[str, str]) -> None:
     if outdated:
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: your files or options have changed since {', '.join(outdated)} last ran, so the tables may "
-            "not belong together",
+            f"compare: your files or options have changed since {', '.join(outdated)} last ran, so the tables of the "
+            "experiments may be inconsistent with each other",
             "Run all experiments with --retrain-changed",
         )
 
@@ -253,8 +286,9 @@ def _warn_of_other_code(origin: Path, chosen: list[str]) -> None:
         if name in chosen and entry.get("outdated"):
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare: {origin / name} was made with earlier files or options than these",
-                f"To repeat it as it was, give --config {origin / name / _config.FILE}",
+                f"compare: the results in {origin / name} were made with earlier code or options than those used now, "
+                "so this run may not reproduce them",
+                f"To repeat that experiment exactly, give --config {origin / name / _config.FILE}",
             )
 
 

@@ -152,7 +152,7 @@ def _with_word(word: str) -> str:
         return "\n\n".join(["\n".join(lines)] * bool(lines) + topics)
     close = difflib.get_close_matches(word, [*TOPICS, *options.OPTIONS], n=1)
     hint = f"Do you mean {close[0]}?" if close else f"The topics are {', '.join(TOPICS)}."
-    raise ValueError(f"--help {word}: no topic and no option has this word. {hint}")
+    raise ValueError(f"--help {word}: no help topic or option contains this word. {hint}")
 
 
 def end_if_asked(arguments: Sequence[str]) -> None:

@@ -148,8 +148,12 @@ def _with_word(word: str) -> str:
         parts.append("\n".join(["Options of jfed compare", *lines]))
     if not parts:
         close = difflib.get_close_matches(word.lower(), known, n=1)
-        hint = f"Do you mean {close[0]}?" if close else "`jfed list` shows the kinds of names."
-        raise ValueError(f"list {word}: no kind, name or description has this word. {hint}")
+        hint = (
+            f"Do you mean {close[0]}?"
+            if close
+            else "`jfed list` shows the categories of names, such as methods and models."
+        )
+        raise ValueError(f"list {word}: no category, name or description contains this word. {hint}")
     return "\n\n".join(parts)
 
 

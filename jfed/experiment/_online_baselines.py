@@ -16,7 +16,10 @@ def frozen(work: ClientWork, *, timeline: Timeline | None = None, **options: Any
     """FedAvg on the history of online learning, whose model then stays as it is; later rounds send nothing."""
     history, fedavg = _checked("frozen", timeline).history, algorithms.fedavg(work, **options)
     if not history:
-        raise ValueError("compare(frozen): it trains on the history alone, and there is none. Give a history.")
+        raise ValueError(
+            "compare(frozen): this baseline trains only on the first periods of the data (the history), but no history "
+            "is given. Give the number of these periods, such as --history 5."
+        )
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         trains = state.round < history
@@ -49,5 +52,8 @@ def offloading(work: ClientWork, *, timeline: Timeline | None = None, **options:
 
 def _checked(name: str, timeline: Timeline | None) -> Timeline:
     if timeline is None:
-        raise ValueError(f"compare({name}): it is a baseline of online learning. Give online, such as --online 1d.")
+        raise ValueError(
+            f"compare({name}): this method is a baseline of online learning, but the option `online` is not given. "
+            f"Give the length of a period, such as --online 1d, or remove {name} from the methods."
+        )
     return timeline

@@ -52,12 +52,18 @@ def muon(
     """Muon for the hidden matrices, with steps of AdamW's size, and AdamW for embeddings, head and vectors."""
     sides = hidden()
     if not sides:
-        raise ValueError("compare(optimizer='muon'): the model has no hidden matrix. Take adamw.")
+        raise ValueError(
+            "compare(optimizer='muon'): Muon updates the weight matrices of hidden layers, and this model has none. "
+            "Use optimizer='adamw'."
+        )
 
     def labels(params: Tree) -> Tree:
         named = jax.tree.map_with_path(lambda path, _: "muon" if tree.name_of(path) in sides else "adamw", params)
         if "muon" not in jax.tree.leaves(named):
-            raise ValueError("compare(optimizer='muon'): a method trains other arrays than the model's. Take adamw.")
+            raise ValueError(
+                "compare(optimizer='muon'): Muon updates the model's hidden weight matrices, but one of the methods "
+                "trains other parameters instead. Use optimizer='adamw'."
+            )
         return named
 
     def numbers(params: Tree) -> Tree:
@@ -98,7 +104,7 @@ def wsd(progress: jax.Array, final: float = 0.0, cooldown: float = 0.2) -> jax.A
 
 
 def _checked(name: str, share: float) -> float:
-    _validate.within("compare(lr_schedule)", name, share, 0.0, 1.0, "it is a share, such as 0.1")
+    _validate.within("compare(lr_schedule)", name, share, 0.0, 1.0, "it is a share, so give 0.1 for 10 %")
     return share
 
 

@@ -33,8 +33,9 @@ def aliases_and_help(options: Any, participants: str | None) -> tuple[dict[str, 
         return {}, docstring
     if participants not in options.__dataclass_fields__ or "num_clients" in options.__dataclass_fields__:
         raise ValueError(
-            f"cli(participants={participants!r}): it must name an option of a script that has no option num_clients. "
-            "Name that option, or leave the argument out."
+            f"cli(participants={participants!r}): `participants` must name a field of the script's options, and these "
+            "must have no field num_clients, because --num-clients becomes its alias. Name an existing field, or leave "
+            "`participants` out."
         )
     line = f"--num-clients is another name for --{participants.replace('_', '-')}."
     return {"num_clients": participants}, f"{docstring or ''}\n{line}"
@@ -57,10 +58,15 @@ def with_config(options: type, arguments: Sequence[str], aliases: Mapping[str, s
         return list(arguments)
     try:
         if len(files) > 1 or len(files[0].values) != 1:
-            raise ValueError("--config: give one file.")
+            raise ValueError(
+                "--config: this option needs exactly one file. Give it once, with the path of one TOML or YAML file."
+            )
         values, *more = _config.read(files[0].values[0])
         if more:
-            raise ValueError("--config: the file has several documents; an experiment takes one.")
+            raise ValueError(
+                "--config: the file has several documents separated by ---, but an experiment script reads only one. "
+                "Keep one YAML document in the file."
+            )
         from_file = _of_file(options, {aliases.get(name.replace("-", "_"), name): x for name, x in values.items()})
     except ValueError as error:
         sys.exit(f"error: {error}")
@@ -76,7 +82,9 @@ def _of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[
     for given, value in values.items():
         name = given.replace("-", "_")
         if name not in types:
-            raise ValueError(f"--config: there is no option {prefix}{name}; {_by_name.hint(name, types)}")
+            raise ValueError(
+                f"--config: there is no option {prefix}{name} in this script; {_by_name.hint(name, types)}"
+            )
         flag = f"{prefix}{name}".replace("_", "-")
         if isinstance(value, Mapping) and dataclasses.is_dataclass(types[name]):
             found += _of_file(types[name], value, f"{prefix}{name}.")
@@ -84,7 +92,9 @@ def _of_file(options: Any, values: Mapping[str, Any], prefix: str = "") -> list[
             is_on = _config.flag(name, value)
             found += flags([f"--{flag}" if is_on else f"--{prefix}no-{name}".replace("_", "-")])
         elif value is None and types[name] is str:
-            raise ValueError(f"--config: {prefix}{name} has no value; give it a text, or leave it out.")
+            raise ValueError(
+                f"--config: {prefix}{name} has no value in the file. Give it a string, or remove that entry."
+            )
         else:
             found += flags([f"--{flag}", *_as_words(value, _plain_types(types[name]))])
     return found

@@ -55,9 +55,15 @@ class Predict:
         options = dataclasses.asdict(self) | {"column_names": self.column_names or None}
         folder, file, out = options.pop("folder"), *(_files.located(options.pop(name)) for name in ("file", "out"))
         if not file.exists():
-            raise ValueError(f"predict: there is no file {file}; give its path from the current folder.")
+            raise ValueError(
+                f"predict: there is no file {file}. Give the path of the table, absolute or relative to the current "
+                "folder."
+            )
         if file.resolve() == out.resolve():
-            raise ValueError(f"predict(--out {out}): it would replace the table. Name another file.")
+            raise ValueError(
+                f"predict(--out {out}): this is the input file, so writing the predictions to it would replace the "
+                "table. Name another file as --out."
+            )
         _predicting.write(out, _predicting.predictions(folder, file, **options))
         print(out)
 

@@ -62,7 +62,8 @@ def predictions(
     meaning, blueprint = encoding.read(held), kept.read_blueprint(held)
     if meaning.rules is None or blueprint is None or len(blueprint.shape) > 1:
         raise ValueError(
-            f"predict({folder}): its model does not take the rows of a table. Load it by experiment.load_model."
+            f"predict({folder}): the saved model does not take the rows of a table as input, and `predict` works only "
+            "on tables. Load the model in Python with experiment.load_model."
         )
     rules, classes = meaning.rules._replace(client=None), meaning.classes
     cells = _cells_of(rows, rules, id, form)
@@ -92,12 +93,15 @@ def _folder_of_model(folder: Path, method: str | None, setting: str | None, seed
     if (plans or method is not None or setting is not None) and len(chosen) != 1:
         options = [f"--method {plan.method!r}" + f" --setting {plan.setting!r}" * bool(plan.setting) for plan in plans]
         fix = f"Choose among {_validate.shown(options)}" if plans else "Leave out --method and --setting"
-        raise ValueError(f"{where}: {len(chosen)} of its {len(plans)} methods and settings fit. {fix}.")
+        raise ValueError(
+            f"{where}: exactly one trained model must be selected, but --method and --setting match {len(chosen)} of "
+            f"its {len(plans)} methods and settings. {fix}."
+        )
     held = seed_folder(chosen[0].folder if chosen else folder, seed)
     if not (held / kept.FILE).exists():
         raise ValueError(
-            f"{where}: it has kept no model of seed {seed}. Give the folder of a comparison, and resume that with "
-            "--keep-models."
+            f"{where}: it has kept no model of seed {seed}. Check that this is the --out folder of a comparison that "
+            "ran this seed, and resume that comparison with --keep-models."
         )
     return held
 
@@ -105,14 +109,20 @@ def _folder_of_model(folder: Path, method: str | None, setting: str | None, seed
 def _cells_of(rows: Any, rules: Rules, id: str | None, form: dict[str, Any]) -> _cells.Cells:
     """The model's columns and the ids, which are read together so that they have the same rows."""
     if id == rules.label:
-        raise ValueError(f"predict(id={id!r}): this is the column to predict. Name another.")
+        raise ValueError(
+            f"predict(id={id!r}): this is the column to predict, so it cannot also identify the rows. Give another "
+            "column as `id`."
+        )
     ids = [] if id is None else [id]
     words = [name for name, learned in rules.columns.items() if isinstance(learned, list)]
     rows = rows if id is None else frames.in_pandas(rows, rules.label)
     if tables.are_several(rows):
         files = _site_files.splits_of(rows)
         if id is None or files.keys() != {"train"} or not isinstance(files["train"], dict):
-            raise ValueError(f"predict({rows}): give one table, or a folder with a table for each party and --id.")
+            raise ValueError(
+                f"predict({rows}): these are several tables that cannot be joined into one. Give a single table, or "
+                "give a folder with one table for each party together with --id, the column that joins them."
+            )
         form = form | {"words": words, "missing": rules.missing, "only": [*rules.columns]}
         rows, form = _parties.joined(files["train"], id=id, label=rules.label, **form).frame, {}
     asked = _cells.Asked("predict", [*rules.parties["x"], *ids], [*words, *ids], _names.in_any_case(rules.missing))
@@ -127,12 +137,16 @@ def _with_model(blueprint: Blueprint, model: str | None, features: int, outputs:
     is_own = blueprint.name is None or _spelling.is_own(blueprint.name)
     if is_own and model is None:
         raise ValueError(
-            f"predict: the model is one of your own. Name it, as in --model {blueprint.name or 'mine.py:net'}."
+            "predict: the run used a model of your own, which jfed cannot rebuild from the folder. Give the file and "
+            f"function that define it, as in --model {blueprint.name or 'mine.py:net'}."
         )
     if model is None:
         return blueprint
     if not is_own and model != blueprint.name:
-        raise ValueError(f"predict(--model {model}): the folder has the model {blueprint.name}. Leave it out.")
+        raise ValueError(
+            f"predict(--model {model}): the folder has the model {blueprint.name}, and its saved parameters fit only "
+            "that model. Leave out --model."
+        )
     return blueprint._replace(name=model, shape=blueprint.shape or (features,), outputs=blueprint.outputs or outputs)
 
 
@@ -145,7 +159,8 @@ def _outputs(model: Any, params: Tree, x: np.ndarray) -> np.ndarray:
         ]
     except (TypeError, KeyError, IndexError) as error:
         raise ValueError(
-            f"predict: the model does not take the kept parameters ({error!s:.200}). Give the one that was trained."
+            f"predict: the model does not take the kept parameters of this run ({error!s:.200}). Give the model that "
+            "was trained as --model."
         ) from error
     return np.concatenate(batches).reshape(len(x), math.prod(batches[0].shape[1:]))
 
@@ -156,6 +171,9 @@ def _of_classes(label: str, logits: np.ndarray, classes: Sequence[str]) -> dict[
     names = list(classes[: logits.shape[1]]) or [*map(str, range(logits.shape[1]))]
     shares = special.softmax(logits[:, : len(names)], axis=1)
     if not np.isfinite(shares).all():
-        raise ValueError("predict: the model's outputs are not finite. Take a run that has not diverged.")
+        raise ValueError(
+            "predict: the model's outputs are not finite (NaN or infinite), probably because training diverged. Use a "
+            "run that has not diverged, such as one with a lower learning rate."
+        )
     likeliest = {label: [names[i] for i in shares.argmax(1)]}
     return likeliest | {f"probability {name}": list(shares[:, i]) for i, name in enumerate(names)}

@@ -14,11 +14,14 @@ from jfed.algorithms import adaptive
 
 def sgd(learning_rate: Any = 1.0, momentum: Any = None, nesterov: bool = False) -> optax.GradientTransformation:
     """The server of FedAvg, and with momentum that of FedAvgM."""
-    _optimizer.check_rate("server", learning_rate, "server_rate=1 is FedAvg's")
+    _optimizer.check_rate("server", learning_rate, "set it with server_rate, for which 1 gives plain FedAvg")
     if momentum is not None:
         _validate.within("server", "momentum", momentum, 0.0, 1.0, "server_momentum=0.9 is usual")
     elif nesterov:
-        raise ValueError("server(nesterov=True): it has no momentum. Give server_momentum=0.9 too.")
+        raise ValueError(
+            "server(nesterov=True): Nesterov's method needs momentum, but the server optimizer has none. Give "
+            "server_momentum=0.9 too."
+        )
     return optax.sgd(learning_rate, momentum, nesterov)
 
 

@@ -147,4 +147,7 @@ def _continues_value(first: str, rest: str, is_built_in: Callable[[str], bool]) 
 
 @functools.cache  # a text is split several times
 def _note_value(function: str, value: str, rest: str) -> None:
-    messages.note(f"{function} gets the value {value}+{rest}. To apply {rest} after it, write '{value}' in quotes.")
+    messages.note(
+        f"{function} gets the value {value}+{rest}, because the + is read as part of its argument. To apply {rest} "
+        f"after {function} instead, write '{value}' in quotes."
+    )

@@ -198,8 +198,9 @@ def mesh(
         microbatches = math.gcd(share // accumulate, 4 * pipe if pipe else 1)
     if accumulate > 1 and share % (microbatches * accumulate):
         raise ValueError(
-            f"compare(accumulate={accumulate}): times {microbatches} microbatches it must divide a device's {share} "
-            "examples. Give a larger batch_size, or fewer of either."
+            f"compare(accumulate={accumulate}): accumulate times {microbatches} microbatches must divide the {share} "
+            "examples that each device gets of a batch. Give a batch_size for which it does, or lower `accumulate` or "
+            "`microbatches`."
         )
     if gather_once is None:
         gather_once = fsdp and (sizes.get("pipe", 1) > 1 or _is_bound_by_latency(model))
@@ -227,7 +228,7 @@ def auto(
     """The mesh with the shortest predicted step among those that fit; `accumulate` is that of `mesh`."""
     choice = chosen(loss, optimizer, model, workers, batch, accumulate)
     if choice is None:
-        raise ValueError(f"compare(auto): the model is too large. {_choosing.fix(None)}.")
+        raise ValueError(f"compare(auto): the model is too large for the memory of the devices. {_choosing.fix(None)}.")
     return mesh(loss, optimizer, model, workers, batch, accumulate=accumulate, **choice.options())
 
 
@@ -249,10 +250,11 @@ def _is_bound_by_latency(model: Any) -> bool:
 def _sizes(name: str, devices: int, data: int | None, **others: int) -> dict[str, int]:
     """The sizes of the axis "data" and of some others, which together take all devices."""
     for axis, size in (others if data is None else others | {"data": data}).items():
-        _validate.at_least_one(name, axis, size, "it counts the devices along that axis")
+        _validate.at_least_one(name, axis, size, "it is the number of devices along that axis of the mesh")
     sizes = {"data": data or max(devices // math.prod(others.values()), 1)} | others
     if (needed := math.prod(sizes.values())) != devices:
         raise ValueError(
-            f"compare({name}): its axes take {needed} devices, and there are {devices}. Give devices={needed}."
+            f"compare({name}): the sizes of the mesh axes multiply to {needed} devices, and there are {devices}. Give "
+            f"devices={needed}, or change the sizes of the axes."
         )
     return sizes

@@ -30,11 +30,17 @@ def vertical(
       The method, whose "traffic" has the embeddings as `up` and their gradients as `down`.
     """
     if bytes_of_example is None:
-        raise ValueError("compare(vertical): it needs a table. Give data=adult, or a file and its `parties`.")
+        raise ValueError(
+            "compare(vertical): it needs a table whose columns are split among parties. Give data=adult, or give a "
+            "table as `data` and the columns of each party as `parties`."
+        )
     marks = _marks.of(work.steps).local_steps
     batch_size = marks.batch_size
     if batch_size is None:
-        raise ValueError("compare(vertical): its bytes follow from the batches. Make the work with local.sgd.")
+        raise ValueError(
+            "compare(vertical): this method computes the bytes sent from the batch size, but the `work` that you give "
+            "does not declare one. Build the local training with local.sgd, or leave `work` out."
+        )
 
     def exchanged(now: Round) -> jax.Array:
         size, steps = now.cohort.size, now.cohort.steps

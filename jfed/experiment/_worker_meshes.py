@@ -96,30 +96,33 @@ def _sizes(name: str, division: Division, devices: int, batch_size: int) -> tupl
     """The number of workers, and the sizes of the mesh's axes; "data" takes the devices that a worker has left."""
     _validate.flags(name, fsdp=division.fsdp)
     for axis, size in (("pipe", division.pipe), ("tensor", division.tensor)):
-        _validate.at_least_one(name, axis, size, "it counts a worker's devices along that axis")
+        _validate.at_least_one(name, axis, size, "it is the number of a worker's devices along that axis of the mesh")
     least = division.pipe * division.tensor
     if devices % least:
         raise ValueError(
-            f"compare({name}): a worker's axes take {least} devices, and there are {devices}. "
-            f"Give devices={math.ceil(devices / least) * least}."
+            f"compare({name}): each worker needs a multiple of {least} devices (pipe times tensor), and there are "
+            f"{devices} in all. Give devices={math.ceil(devices / least) * least}."
         )
     most = devices // least
     count = most if division.workers is None else division.workers
-    _validate.at_least_one(name, "workers", count, "it counts the models that train apart")
+    _validate.at_least_one(name, "workers", count, "it is the number of model replicas that train separately")
     if most % count and count % most:
         fitting = ", ".join(map(str, [*reversed(divisors(most)), most, 2 * most]))
         raise ValueError(
-            f"compare({name}, workers={count}): they cannot share {devices} devices evenly. Give one of {fitting}, "
-            f"or another multiple of {most}."
+            f"compare({name}, workers={count}): {count} workers cannot share {devices} devices evenly. Give one of "
+            f"{fitting}, or another multiple of {most}, as `workers`."
         )
     groups = min(count, most)
     if division.fsdp and groups == most:
-        fix = f"Give workers={divisors(most)[0]}" if most > 1 else f"Give devices={2 * devices},workers=1"
-        raise ValueError(f"compare({name}, fsdp=True): a worker has no second device to shard over. {fix}.")
+        fix = f"Give workers={divisors(most)[0]}" if most > 1 else f"Give devices={2 * devices} and workers=1"
+        raise ValueError(
+            f"compare({name}, fsdp=True): FSDP shards a worker's model over several devices, but no worker has a "
+            f"device left for that. {fix}."
+        )
     if batch_size % count:
         raise ValueError(
-            f"compare(batch_size={batch_size}): the {count} workers of {name} share the batch of a step. Give a "
-            f"multiple of {math.lcm(count, devices)}."
+            f"compare(batch_size={batch_size}): the {count} workers of {name} split each batch equally, which this "
+            f"batch size does not allow. Give a multiple of {math.lcm(count, devices)}."
         )
     return count, {planning.WORKERS: groups, "data": most // groups, "pipe": division.pipe, "tensor": division.tensor}
 

@@ -307,8 +307,8 @@ class Cell:
         algorithm = _by_name.call(self.method, _with_arrays(values, as_arrays))
         if not isinstance(algorithm, Algorithm):
             raise ValueError(
-                f"compare(methods): a function returned a {type(algorithm).__name__}; return an Algorithm, such as "
-                "algorithms.federated(work, ...)."
+                f"compare(methods): the function of a method returned a {type(algorithm).__name__}, not an Algorithm. "
+                "Make it return an Algorithm, such as algorithms.federated(work, ...)."
             )
         return algorithm if self.inherits else _inheritance.as_written(algorithm)
 

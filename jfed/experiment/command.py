@@ -109,7 +109,8 @@ def compare(arguments: Sequence[str]) -> None:
             continue
         if flag.name in names(last_counts=True) and flag.name in given:
             messages.note(
-                f"--{flag.name} is repeated, and only the last --{flag.name} counts. List several values after one."
+                f"--{flag.name} is repeated, and only the last --{flag.name} counts. To give several values, list them "
+                f"all after a single --{flag.name}."
             )
         earlier = [] if flag.name in names(last_counts=True) else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
@@ -117,7 +118,7 @@ def compare(arguments: Sequence[str]) -> None:
 
     def main() -> None:
         is_job = bool(given.keys() & {"job", "seed"})
-        with _joining.joined(given.pop("join_cluster", False), "they have --job or --seed" if is_job else None):
+        with _joining.joined(given.pop("join_cluster", False), "the command has --job or --seed" if is_job else None):
             with _stopwatch.running():
                 _compare(given)
 
@@ -196,7 +197,10 @@ def _compare(given: Values) -> None:
 
     if any(map(_experiments.are_in, documents)):
         if len(documents) > 1:
-            raise ValueError("compare(--config): a file with experiments has one document. Make each an experiment.")
+            raise ValueError(
+                "compare(--config): a file that defines `experiments` must be a single YAML document, but this one has "
+                "several. Remove the --- separators, and make each document an entry under `experiments`."
+            )
         with with_code(documents[0]):
             _experiments.run(documents[0], given, repeats, _compare_one)
         return
@@ -215,7 +219,10 @@ def _compare_one(options: Values, target: Target, *, is_last: bool = True) -> tu
     """Runs the comparison of some options, and returns it with those of the options that shape its table."""
     options = dict(options)
     if not options.get("methods"):
-        raise ValueError("compare: name the methods, as in --methods fedavg fedprox; `jfed list methods` has all.")
+        raise ValueError(
+            "compare: no methods are given, so name the methods to compare, as in --methods fedavg fedprox. `jfed list "
+            "methods` shows them all."
+        )
     look = _taken_look(options, target.folder, checks=is_last)
     columns = tuple(map(str, look.columns or ())) if is_last else ()
     result = run_comparison(**_repeat.arguments(options) | {"out": target._replace(columns=columns)})
@@ -234,16 +241,22 @@ def _taken_look(options: Values, folder: Path | None, *, checks: bool) -> Look:
     methods = methods if isinstance(methods, Mapping) else {registry.method(x)[0]: x for x in _validate.listed(methods)}
     own = {name: options.pop(name) for name in options.keys() & {"against", "show"} - _named_by(methods.values())}
     if _experiments.KEY in options.keys() - _named_by(methods.values()):
-        raise ValueError("compare(--experiments): they are those of a file. Give it as --config, with `experiments:`.")
+        raise ValueError(
+            "compare(--experiments): this option selects experiments of a config file, but no such file is given. Give "
+            "--config with a file that has an `experiments:` section, or leave out --experiments."
+        )
     against, shown = (None if own.get(name) is None else _validate.listed(own[name]) for name in ("against", "show"))
     if against is not None and len(against) != 1:
-        raise ValueError(f"compare(--against {' '.join(against)}): give the label of one method.")
+        raise ValueError(
+            f"compare(--against {' '.join(against)}): the table compares all methods with a single baseline. Give the "
+            "label of one method."
+        )
     labels = [*methods, *(plan.method for plan in (_folder.read_index(folder)[0] if folder else ())), "local_only"]
     for name, label in [*(("show", x) for x in shown or ()), *(("against", x) for x in against or ())] * checks:
         known = shown if name == "against" and shown else labels
         if label not in known:
             hint = _by_name.hint(str(label), {one.lower(): one for one in known if one != "local_only"})
-            raise ValueError(f"compare(--{name} {label}): the table has no method of this label; {hint}")
+            raise ValueError(f"compare(--{name} {label}): the table has no method with this label; {hint}")
     return Look(columns, against[0] if against else None, shown)
 
 
@@ -253,11 +266,17 @@ def _of_one_round(where: str, flags: Sequence[Any]) -> Values:
     for flag in flags:
         given[flag.name] = given.get(flag.name, []) + (flag.values or ["True"])
     if "method" in given:
-        raise ValueError(f"{where}(--method): the option is --methods, as in `jfed compare`; give it one name.")
+        raise ValueError(
+            f"{where}(--method): the option is called --methods, as in `jfed compare`. Write --methods with the name "
+            "of one method."
+        )
     values = _repeat.arguments({"methods": ["fedavg"]} | given)
     methods, settings = values.pop("methods"), values.pop("settings")
     if several := [*settings, *["methods"] * (len(methods) > 1)]:
-        raise ValueError(f"{where}(--{several[0].replace('_', '-')}): it measures one round; give one value.")
+        raise ValueError(
+            f"{where}(--{several[0].replace('_', '-')}): this command measures one round of a single configuration, "
+            "but the option has several values. Give one value."
+        )
     if "rounds" not in given:
         del values["rounds"]
     return values | {"method": methods[0]}
@@ -273,7 +292,10 @@ def _documents(given: Values) -> tuple[list[Values], Values, Path | None]:
     if "config" in given and "config" not in _named_by(given.get("methods", [])):
         paths = given.pop("config")
         if len(paths) != 1:
-            raise ValueError(f"compare(--config {' '.join(paths)}): give one file.")
+            raise ValueError(
+                f"compare(--config {' '.join(paths)}): this option needs exactly one file. Give the path of one TOML "
+                "or YAML file."
+            )
         return _config.read(paths[0], _is_option), given, _files.stored(paths[0]).parent
     documents = _saved(given)
     if not documents:
@@ -308,9 +330,12 @@ def _saved(given: Values) -> list[Values]:
         return []
     if not (only_continues or has_other_data):
         if given.keys() <= {*names(continues=True)}:
-            messages.note(f"The other options are the defaults. To use those of the folder, give --config {path}")
+            messages.note(
+                "The options that you have not given have their default values. To use those saved in the folder "
+                f"instead, give --config {path}"
+            )
         return []
-    messages.note(f"the other options are those in {path}")
+    messages.note(f"the options that you have not given are read from {path}")
     asked = dict(
         (word, saved[word]) if word in saved else (registry.method(word)[0], word) for word in given["methods"]
     )
@@ -343,7 +368,10 @@ def _job(words: list[str]) -> Any:
     if len(words) == 1 and "=" not in words[0]:
         return words[0]
     if not words or not all("=" in word for word in words):
-        raise ValueError(f"compare(--job {' '.join(words)}): give one number, or parts such as seed=2 method=fedavg.")
+        raise ValueError(
+            f"compare(--job {' '.join(words)}): this does not select a job. Give one run number, as in --job 3, or "
+            "name=value pairs, as in --job seed=2 method=fedavg."
+        )
     return dict(word.split("=", 1) for word in words)
 
 

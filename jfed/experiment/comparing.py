@@ -336,7 +336,10 @@ def _for_sites(design: Design, options: Values) -> tuple[Design, Values]:
     """Lets a deployed study test at each site, keep its models for them, and resume whenever its server starts."""
     if "listen" not in options:
         if odd := options.keys() & {"credentials", "timeout"}:
-            raise ValueError(f"compare({min(odd)}=...): it is for a deployed study. Give listen too, or leave it out.")
+            raise ValueError(
+                f"compare({min(odd)}=...): this option applies only to a deployed study, which trains with remote "
+                f"sites. Give listen=HOST:PORT too, or leave {min(odd)} out."
+            )
         return design, options
     has_folder = (options["out"].folder if isinstance(options["out"], _target.Target) else options["out"]) is not None
     design = design._replace(shared={"tests": "clients"} | design.shared)
@@ -358,7 +361,8 @@ def _with_patience(design: Design, options: Values) -> Values:
         return options
     if options.get("result", "validation") != "validation" or options["last"] != 1:
         raise ValueError(
-            "compare(patience=...): the result is that of the best round on validation data. Leave out result and last."
+            "compare(patience=...): with early stopping, a run's result is always that of its best round on validation "
+            "data. Leave out `result` and `last`."
         )
     return options | {"result": "validation"}
 
@@ -390,10 +394,16 @@ def _goal(
     orders = _orders(cells, metric, options.get("order"))
     if any(cell.workload.stages for cell in cells):
         if options.get("result", "last") != "last" or options["last"] != 1:
-            raise ValueError("compare: the result of stages is that of their end. Leave out `result` and `last`.")
+            raise ValueError(
+                "compare: a run with `tasks` or `forget` trains in stages, and the result of stages is always that of "
+                "their end. Leave out `result` and `last`."
+            )
         protocol = None
     if workload.clients.are_streams and (options.get("result", "last") != "last" or options["last"] != 1):
-        raise ValueError("compare(online=...): its result covers all periods. Leave out `result` and `last`.")
+        raise ValueError(
+            "compare(online=...): the result of online learning covers all periods, so you cannot choose its rounds. "
+            "Leave out `result` and `last`."
+        )
     goal = Goal(
         metric=metric,
         last=options["last"],
@@ -423,9 +433,19 @@ def _strictly(earlier: Sequence[messages.Doubt]) -> Iterator[None]:
 
 def _check_arguments(seeds: int | None, last: float, resume: bool) -> None:
     if seeds is not None:
-        _validate.at_least_one("compare", "seeds", seeds, "it is their number, and they count from 0")
+        _validate.at_least_one(
+            "compare",
+            "seeds",
+            seeds,
+            "it is the number of seeds to run, so seeds=3 runs the seeds 0, 1 and 2",
+        )
     if not (isinstance(last, float) and 0 < last < 1):
-        _validate.at_least_one("compare", "last", last, "give a number of evaluations, or a share such as 0.25")
+        _validate.at_least_one(
+            "compare",
+            "last",
+            last,
+            "give the number of final evaluations to average, or their share, such as 0.25",
+        )
     if isinstance(resume, str):
         _validate.flags("compare", resume=resume)
 
@@ -435,7 +455,10 @@ def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
     if folder is not None and _files.in_bucket(folder):
         in_folder(goal.client_state, folder)
         if job is not None:
-            cure = "jobs lock files, so give a folder that they share, or start the tasks of one job without `job`"
+            cure = (
+                "jobs need file locks, so give a shared file system as `out`, or leave out `job` and start all "
+                "processes as tasks of one cluster job"
+            )
             _files.require_disk(folder, f"compare(job={job})", cure)
 
 
@@ -443,10 +466,14 @@ def _kind_of_result(result: Any, last: float, protocol: protocols.Protocol | Non
     if result is None:
         return protocol.result if protocol is not None and last == 1 else "last"
     if result not in ("last", "best", "validation"):
-        raise ValueError(f"compare(result={result!r}): choose last or best, or validation.")
+        raise ValueError(
+            f"compare(result={result!r}): this option says which round gives a run's result. You can choose last or "
+            "best (the best round on test data), or validation (the best round on validation data)."
+        )
     if result != "last" and last != 1:
         raise ValueError(
-            f"compare(result={result!r}, last={last}): the best round is one evaluation; leave one of them out."
+            f"compare(result={result!r}, last={last}): `result` picks the single best round, while `last` averages the "
+            "final evaluations. The two options conflict, so leave one of them out."
         )
     return str(result)
 
@@ -468,7 +495,10 @@ def _orders(cells: Sequence[Cell], metric: str, stated_by_user: Any) -> dict[str
     )
     for name, order in named.items():
         if order not in list(_ORDERS):
-            raise ValueError(f"compare(order={order!r}): give min if less of {name} is better, or max if more is.")
+            raise ValueError(
+                f"compare(order={order!r}): the order must be min or max, so give min if less of {name} is better, or "
+                "max if more is."
+            )
         orders[name] = _ORDERS[order]
     stated = orders.get(metric, orders.get(base_of(metric)))
     if stated is not None and any(cell.clients.have_test_sets for cell in cells):
@@ -481,10 +511,14 @@ def _show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, 
     decides = decides or goal.result == "validation"
     has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.workload.scored.metrics for cell in cells)
     if decides and has_own_metrics and goal.order is not None and goal.metric not in (*stated, "accuracy", "loss"):
-        messages.note(f"By its name, {goal.metric} has order={goal.order.__name__}. Give `order` if that is wrong.")
+        messages.note(
+            f"From the name of the metric {goal.metric}, jfed assumes order={goal.order.__name__} (max means that "
+            "higher is better, min that lower is). Give `order` if that is wrong."
+        )
     if goal.order is None and decides:
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare(metric={goal.metric!r}): more of it is taken to be better",
-            "Give order=max if that is right, or order=min",
+            f"compare(metric={goal.metric!r}): jfed does not know this metric, and assumes that higher values are "
+            "better",
+            "Give order=max if that is right, or order=min if lower values are better",
         )

@@ -42,7 +42,10 @@ def __getattr__(name: str) -> Any:
 def _serve(grid: Any, context: Any) -> None:
     """Runs `jfed compare --config FILE` with Flower's nodes as the sites."""
     if not context.run_config.get("config"):
-        raise ValueError("flower: the app names no study. Give --run-config 'config=\"/path/of/study.yaml\"'.")
+        raise ValueError(
+            "flower: the app's run config has no `config` entry with the file of the study. Give --run-config "
+            "'config=\"/path/of/study.yaml\"'."
+        )
     config = str(context.run_config["config"])
     timeout = command.arguments_in(config).get("timeout", 600.0)
     _compare({"config": [config], "listen": flower.nodes(grid, timeout=timeout)})
@@ -51,5 +54,8 @@ def _serve(grid: Any, context: Any) -> None:
 def _site(context: Any) -> Site:
     options = {name.replace("-", "_"): x for name, x in context.node_config.items() if name in _OF_SITE}
     if not options.keys() >= {"config", "name"}:
-        raise ValueError('flower: this SuperNode names no site. Give --node-config \'config="FILE" name="NAME"\'.')
+        raise ValueError(
+            "flower: this SuperNode's node config lacks `config` (the file of the study) or `name` (the name of the "
+            'site). Give --node-config \'config="FILE" name="NAME"\'.'
+        )
     return command.site_of(shares_scores=not options.pop("private_scores", False), **options)

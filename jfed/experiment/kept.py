@@ -126,7 +126,10 @@ def read_global(path: Path) -> dict[str, _unread.Unread]:
             in_file = _unread.Unread(values.shape, values.dtype, functools.partial(_read_one, path, name))
             arrays[parameter] = _unread.held(values) if is_held else in_file
     if not arrays:
-        raise ValueError(f"{path}: it has no global model. Take a method that has one, such as fedavg.")
+        raise ValueError(
+            f"{path}: this file has no global model, because its method saved only the models of clients. Use the run "
+            "of a method that has a global model, such as fedavg."
+        )
     return arrays
 
 
@@ -136,7 +139,10 @@ def _opened(path: Path) -> Iterator[Any]:
         with path.open("rb") as stream, np.load(stream) as archive:
             yield archive
     except (OSError, ValueError, TypeError, KeyError, EOFError, zipfile.BadZipFile) as error:
-        raise ValueError(f"{path}: it is no file of models that a comparison has kept ({error}).") from None
+        raise ValueError(
+            f"{path}: this file cannot be read as the saved models of a comparison ({error}). Use an undamaged {FILE} "
+            "that a comparison wrote with keep_models=True."
+        ) from None
 
 
 def _names_of(archive: Any, owner: str) -> dict[str, str]:
@@ -185,13 +191,17 @@ def load_model(
     out = _files.stored(folder)
     plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}
     if (method, setting) not in plans:
-        cure = f"choose among {list(plans)}" if plans else "give the folder `out` of run.compare"
-        raise ValueError(f"load_model({folder}): it has no method and setting {(method, setting)}; {cure}.")
+        cure = f"Choose among {list(plans)}" if plans else "Give the folder that run.compare was given as `out`"
+        raise ValueError(
+            f"load_model({folder}): this folder has no run with the method and setting {(method, setting)}. {cure}."
+        )
     cell = plans[method, setting].folder
     path, stored = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
     if not path.exists() or stored is None or stored.blueprint is None:
-        cure = "resume the comparison with keep_models=True, or --keep-models"
-        raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept; {cure}.")
+        cure = (
+            "check that the comparison ran this seed, and resume the comparison with keep_models=True or --keep-models"
+        )
+        raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept. To get one, {cure}.")
     blueprint = read_blueprint(path.parent) or _released.blueprint(stored, plans[method, setting].facts)
     loaded = _Loaded(*_loaded(path.parent, blueprint, model, client, f"load_model({method!r}, client={client})"))
     loaded.start = _Start(loaded.params, encoding.read(path.parent), blueprint.inputs is not None)
@@ -203,7 +213,11 @@ def _loaded(folder: Path, blueprint: Blueprint, model: Any, client: int | None, 
     built = choice.kept_model(blueprint, model)
     leaves = _read(folder / FILE, _GLOBAL if client is None else str(client))
     if not leaves:
-        cure = "it has no global model, so give client=0" if client is None else "it has no model of this client"
+        cure = (
+            "this run saved no global model, so give client=0 or another client's number to load that client's model"
+            if client is None
+            else "this run saved no model of this client. Give another `client`, or None for the global model"
+        )
         raise ValueError(f"{where}: {cure}.")
     like = jax.eval_shape(built.init, jax.random.key(0))
     if tree.by_path(like).keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices

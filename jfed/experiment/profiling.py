@@ -125,8 +125,9 @@ def profile(model: Any, train: Tree, *, method: Any = "fedavg", **values: Any) -
     found = Profile({name: (forward, backward) for name, (forward, backward) in slowest}, rest, seconds)
     if not found.total:
         raise ValueError(
-            f"profile: JAX's profiler timed no instruction of the round on this {jax.default_backend()}; profile on a "
-            "CPU with JAX_PLATFORMS=cpu, or view a trace of jax.profiler.trace in XProf."
+            "profile: JAX's profiler recorded no times for the operations of the round on this "
+            f"{jax.default_backend()}. Profile on a CPU with JAX_PLATFORMS=cpu, or record a trace with "
+            "jax.profiler.trace and view it in XProf."
         )
     return found
 
@@ -138,15 +139,18 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
     protocol = values.pop("protocol", None)
     design, options = _planning.designed([method], None, shared | values, train, {})
     if _routing.shared_options(design)[""].get("problem") is not None:
-        raise ValueError(f"{where}(problem=...): it times the layers of a model, and a problem has none. Leave it out.")
+        raise ValueError(
+            f"{where}(problem=...): {where} times the layers of a model, and an optimisation problem has no layers. "
+            "Leave out `problem`, and give a model."
+        )
     options |= {} if protocol is None else {"protocol": protocol}
     workloads = _planning.workloads_of(design, options, tests=False)
     with workloads.context():
         cell, *added = _cells.cells(_handed_on.resolved(design, workloads), workloads)
     if added:
         raise ValueError(
-            f"{where}(epsilon=...): {cell.label} has no differential privacy; leave it out, or {where} the method "
-            f"{added[0].label}."
+            f"{where}(epsilon=...): {cell.label} has no differential privacy. Leave out epsilon, or {where} the method "
+            f"{added[0].label} instead."
         )
     of_round = (
         cell._of_rounds
@@ -155,7 +159,10 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
     )
     of_round |= _by_name.takes(cell.method) | chain.reads(cell)
     if unused := sorted(values.keys() - of_round):
-        raise ValueError(f"{where}({unused[0]}=...): it does not change a round of {cell.label}; leave it out.")
+        raise ValueError(
+            f"{where}({unused[0]}=...): this option does not change a round of {cell.label}, which is all that {where} "
+            "measures. Leave it out."
+        )
     return cell
 
 

@@ -178,12 +178,21 @@ def record(
     """
     if streaming and not isinstance(population, Source):
         raise ValueError(
-            f"record(streaming={streaming}): the population is on the device; leave it out, or pass a Source."
+            f"record(streaming={streaming}): the population is on the device already, so there is nothing to stream. "
+            "Leave out `streaming`, or pass a data.Source as the population."
         )
     if save_every is not None:
-        _validate.at_least_one("record", "save_every", save_every, "leave it out to save by time")
+        _validate.at_least_one(
+            "record",
+            "save_every",
+            save_every,
+            "it is the number of rounds between checkpoints, so leave it out to save at intervals of time",
+        )
     if ahead and donate:
-        raise ValueError("record(ahead=True, donate=True): the next rounds would delete the state. Leave donate out.")
+        raise ValueError(
+            "record(ahead=True, donate=True): with `ahead`, the next rounds run while the state is evaluated and "
+            "saved, but `donate` lets them delete that state. Leave out `donate`."
+        )
     evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
     with _doubts.kept(run.folder, writer=run.writer):
         population = as_first_drawn(population, run.folder)
@@ -304,9 +313,9 @@ def record(
             for name in sorted(results.keys() & added_up.keys()):  # resuming reads these columns
                 messages.warn(
                     messages.Notice,
-                    f"record(evaluate): its {name!r} is in the column 'evaluate_{name}', since a run records that "
-                    "name itself",
-                    "Rename it",
+                    f"record(evaluate): your metric {name!r} is in the column 'evaluate_{name}', since jfed records "
+                    f"its own {name!r} for every run",
+                    "Rename the metric in your `evaluate` function",
                 )
                 results[f"evaluate_{name}"] = results.pop(name)
             row = {"round": moment.round} | results | _totals(moment.metrics) | added_up | rates
@@ -452,8 +461,8 @@ def _named_lost_process(run: report.Run) -> Iterator[None]:
             raise
         done = checkpoint.latest(run.checkpoints)
         raise ConnectionError(
-            f"record({run.folder}): another process of this run is gone, says process {_processes.index()} "
-            f"({str(error).splitlines()[0]}); start all of them again with --resume, from round {done or 0}."
+            f"record({run.folder}): another process of this run is gone, as process {_processes.index()} has noticed "
+            f"({str(error).splitlines()[0]}). Start all processes again with --resume, from round {done or 0}."
         ) from error
 
 

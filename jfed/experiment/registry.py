@@ -51,7 +51,10 @@ from jfed.experiment import (
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import fleets
 
-_ONE_VALUE = "a name takes one value, so write the whole once for each value, or give the values to `tune`."
+_ONE_VALUE = (
+    "Give each argument one value. To try several values, repeat the whole name for each, as in fedprox:mu=0.1 "
+    "fedprox:mu=1, or list them in `tune`."
+)
 
 
 class Kind(NamedTuple):
@@ -210,11 +213,11 @@ def found(kind: str, text: str) -> Found:
     unnamed = [_by_name.literal(value) for name, value in pairs if not name]
     named = {name: _by_name.literal(value) for name, value in pairs if name}
     if len(unnamed) + len(named) < len(pairs):
-        raise ValueError(f"compare: {text!r} has a name twice; {_ONE_VALUE}")
+        raise ValueError(f"compare: {text!r} names the same argument twice. {_ONE_VALUE}")
     if unnamed and any(name for name, _ in pairs[: len(unnamed)]):
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: a value without a name in {text!r} goes to the first argument",
+            f"compare: a value without a name in {text!r} goes to the first argument, not to the last one named",
             _ONE_VALUE,
         )
     return Found(function, unnamed, named)
@@ -228,7 +231,10 @@ def object_in(kind: str, text: str) -> Any:
         own = [name for name, x in objects.items() if not inspect.ismodule(x)]
         raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(spelled.function, own)}")
     if spelled.arguments and not callable(objects[spelled.function]):
-        raise ValueError(f"compare({kind}={text!r}): {spelled.function} is no function. Leave its arguments out.")
+        raise ValueError(
+            f"compare({kind}={text!r}): {spelled.function} is not a function, so it cannot take arguments. Remove the "
+            "arguments after its name."
+        )
     return objects[spelled.function]
 
 
@@ -287,11 +293,13 @@ def maker(
     if odd := named.keys() - _by_name.takes(function) - further.keys():
         free = parameters.keys() - set(KINDS[kind].supplied.split())
         cure = _by_name.hint(min(odd), free) if free else "leave it out."
-        raise ValueError(f"compare({kind}={given!r}): it has no {min(odd)}; {cure}")
+        raise ValueError(f"compare({kind}={given!r}): it has no argument {min(odd)}; {cure}")
     if missing := [name for name in _by_name.required(function) if name not in supplied | own]:
         usual = spellings(kind).get(_by_name.name_of(function), "")
         cure = usual if ":" in usual else f"{given}:{missing[0]}=..."
-        raise ValueError(f"compare({kind}={given!r}): it needs {', '.join(missing)}; write {cure}")
+        raise ValueError(
+            f"compare({kind}={given!r}): it needs {', '.join(missing)}, which you have not given. Write it as in {cure}"
+        )
     for name in own.keys() & parameters.keys():
         own[name] = _by_name.meant(name, own[name], _by_name.default_of(parameters[name]))
     own = read(own)
@@ -308,7 +316,10 @@ def maker(
             if not isinstance(given, str) or _spelling.is_own(given) or not own:
                 raise
             usual = spellings(kind).get(_by_name.name_of(function), given.partition(":")[0])
-            raise ValueError(f"compare({kind}={given!r}): a value does not fit ({error}); {usual} works.") from error
+            raise ValueError(
+                f"compare({kind}={given!r}): one of the values has the wrong type or form ({error}). For example, "
+                f"{usual} works."
+            ) from error
 
     return make
 
@@ -324,7 +335,10 @@ def method(given: Any) -> tuple[str, Values]:
     """
     if isinstance(given, Mapping):
         if "method" not in given:
-            raise ValueError(f"compare(methods): {dict(given)} names no method; add one, as in 'method': 'fedavg'.")
+            raise ValueError(
+                f"compare(methods): the entry {dict(given)} names no method. Add the key 'method' to it, as in "
+                "'method': 'fedavg'."
+            )
         label, values = method(given["method"])
         return label, values | {name: value for name, value in given.items() if name != "method"}
     if isinstance(given, str) and (labelled := re.fullmatch("([^:=]+)=(.+)", given)):
@@ -342,8 +356,9 @@ def method(given: Any) -> tuple[str, Values]:
         return _spelling.name_of(given).label, values | {"method": function}
     if not callable(given):
         raise ValueError(
-            f"compare(methods): a {type(given).__name__} is no way to make a method; give a name, such as 'fedavg', or "
-            "a function, such as lambda work: algorithms.fedprox(work, mu=0.1)."
+            "compare(methods): each method must be a name or a function that builds it, not an object of type "
+            f"{type(given).__name__}. Instead, give a name, such as 'fedavg', or a function, such as lambda work: "
+            "algorithms.fedprox(work, mu=0.1)."
         )
     return _by_name.name_of(given), {"method": given}
 
@@ -403,23 +418,35 @@ def owners(given: str | Callable, key: jax.Array, examples: Tree, num_clients: i
     if graph is not None or (isinstance(given, str) and given.partition(":")[0] in graphs.__all__):
         supplied["graph"] = graph
     if not (isinstance(given, str) or callable(given)):
-        raise ValueError("compare(partition): given clients are those of all methods. Give them beside the methods.")
+        raise ValueError(
+            "compare(partition): an explicit assignment of examples to clients applies to all methods, so a single "
+            "method cannot have its own. Give `partition` at the top level of the call."
+        )
     partition, count = made("partition", given, supplied), supplied["num_examples"]
     if not _index_lists.are_lists(partition):
         return partition
     lists = _index_lists.by_client("compare(partition)", partition, count)
     if len(lists) != num_clients:
-        raise ValueError(f"compare(partition): it makes {len(lists)} clients. Give num_clients={len(lists)}.")
+        raise ValueError(
+            f"compare(partition): it makes {len(lists)} clients, but num_clients is {num_clients}. Give "
+            f"num_clients={len(lists)}."
+        )
     return _index_lists.owners("compare(partition)", list(lists.values()), count)
 
 
 def augment(given: Any) -> Callable | None:
     """An augmentation `(key, x) -> x`, if `given` is the name of one; a function of a file is one itself."""
     if given is not None and not isinstance(given, str) and not callable(given):
-        raise ValueError(f"compare(augment={given!r}): give a name, such as 'crop_flip', or a function (key, x) -> x.")
+        raise ValueError(
+            f"compare(augment={given!r}): it must be a name or a function. Give a name, such as 'crop_flip', or a "
+            "function (key, x) -> x."
+        )
     _refuse_torchvision(given)
     if any(given is factory for factory in functions("augment").values()):
-        raise ValueError(f"compare(augment={given.__name__}): this makes an augmentation; call it, or give its name.")
+        raise ValueError(
+            f"compare(augment={given.__name__}): this function creates an augmentation, and is not one itself. Either "
+            f"call it, or give its name as a string, as in augment={given.__name__!r}."
+        )
     if not isinstance(given, str):
         return given
     parts = _spelling.parts_of(given, lambda name: _usual_name("augment", name) in spellings("augment"))
@@ -439,8 +466,8 @@ def _refuse_torchvision(augment: Any) -> None:
         from jfed.data.pytorch import replacements
 
         raise ValueError(
-            f"compare(augment={type(augment).__name__}): an augmentation runs in the compiled round, where "
-            f"torchvision cannot. Give {replacements([augment])}."
+            f"compare(augment={type(augment).__name__}): augmentations run inside the round that JAX compiles, where "
+            f"torchvision transforms cannot run. Give {replacements([augment])} instead."
         )
 
 
@@ -459,7 +486,10 @@ def _bound(kind: str, given: str, function: Callable, /, *unnamed: Any, **named:
     try:
         inspect.signature(function).bind(*unnamed, **named)
     except TypeError as error:
-        raise ValueError(f"compare({kind}={given!r}): {error}; write a function {_SIGNATURES[kind]}.") from None
+        raise ValueError(
+            f"compare({kind}={given!r}): your function cannot be called with the arguments that jfed passes ({error}). "
+            f"To fit that call, write a function {_SIGNATURES[kind]}."
+        ) from None
     return lambda: function(*unnamed, **named)
 
 
@@ -473,8 +503,8 @@ def _sides(given: str, unnamed: list, named: Values, peers: int) -> Values:
         if rows * columns == peers:
             return {"rows": rows, "columns": columns}
     raise ValueError(
-        f"compare(topology={given!r}): rows times columns must be the {peers} clients; write "
-        f"{given.partition(':')[0]}:{square},{peers // square}."
+        f"compare(topology={given!r}): rows times columns must equal the number of clients, which is {peers}. For "
+        f"example, write {given.partition(':')[0]}:{square},{peers // square}."
     )
 
 
@@ -489,18 +519,30 @@ def _known_name(kind: str, name: str, text: str) -> str:
     if name in texts:
         return name
     if "," in name:
-        raise ValueError(f"compare: there is no {kind} {text!r}; part several by spaces, or in Python give a list.")
+        raise ValueError(
+            f"compare: there is no {kind} {text!r}. Separate several names with spaces, not commas, or give a list in "
+            "Python."
+        )
     if kind == "model" and Path(text, "config.json").exists() and any(Path(text).glob("**/metrics.jsonl")):
-        raise ValueError(f"compare: {text} holds runs, and is no model. Give it as start_from, beside their model.")
+        raise ValueError(
+            f"compare: {text} is a folder of runs, not a model. To start from its saved weights, give it as "
+            "start_from, and give the model that those runs trained as `model`."
+        )
     if kind == "model" and not name.endswith(".py"):
         hint = _by_name.hint(name, texts | dict(aliases))
-        hint += " A language model of Hugging Face is named as in openai-community/gpt2." * hint.endswith(".")
+        hint += (
+            " For a language model of Hugging Face, include the owner, so that it is named as in openai-community/gpt2."
+            * hint.endswith(".")
+        )
         raise ValueError(f"compare: there is no model {text!r}; {hint}")
     if kind == "data" and not name.endswith(".py"):
         hint = _by_name.hint(name, texts | dict(aliases))
         raise ValueError(f"compare: there is no data {text!r}; {hint} The current folder has no such file or folder.")
     if name.endswith(".py"):
-        raise ValueError(f"compare: there is no {kind} {text!r}; name a function in it, as in {text}:my_{kind}.")
+        raise ValueError(
+            f"compare: there is no {kind} {text!r}, because a Python file alone is not enough. Add the name of a "
+            f"function in the file, as in {text}:my_{kind}."
+        )
     raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, texts | dict(aliases))}")
 
 
@@ -510,10 +552,15 @@ def _function(kind: str, name: str) -> Callable:
 
 def _with_names(given: Any, unnamed: list, names: list[str], named: Values) -> Values:
     if len(unnamed) > len(names):
-        cure = "write name=value for each" if names else "write name=value for each, or leave them out"
-        raise ValueError(f"compare: {given!r} has {len(unnamed)} values without a name; {cure}.")
+        cure = (
+            "Write each value as name=value" if names else "Write each value as name=value, or leave these values out"
+        )
+        raise ValueError(
+            f"compare: {given!r} has {len(unnamed)} values without a name, but at most {len(names)} can be given that "
+            f"way. {cure}."
+        )
     if twice := named.keys() & names[: len(unnamed)]:
-        raise ValueError(f"compare: {given!r} has two values for {min(twice)}; {_ONE_VALUE}")
+        raise ValueError(f"compare: {given!r} has two values for {min(twice)}. {_ONE_VALUE}")
     return dict(zip(names, unnamed, strict=False)) | named
 
 
@@ -525,7 +572,9 @@ def _defined(path: Path) -> dict[str, Callable]:
 def _objects(path: Path) -> Values:
     """Runs a user's file, which may import its neighbours, and returns all that it names."""
     if not path.is_file():
-        raise ValueError(f"compare: there is no file {path}; give its path from the current folder.")
+        raise ValueError(
+            f"compare: there is no file {path}. Give its path, absolute or relative to the current folder."
+        )
     if str(path.parent) not in sys.path:
         sys.path.append(str(path.parent))
     return {name: x for name, x in runpy.run_path(str(path)).items() if not name.startswith("__")}

@@ -130,14 +130,20 @@ def replay(
     start, rounds = theirs.pop(0)[None], max(theirs)
     shared = {"model": model, "test": train, "rounds": rounds, "tune": {}, "grid": {}, "evaluate": _no_metrics}
     if fixed := options.keys() & {*shared, "seeds", "out", "settings", "start_from"}:
-        raise ValueError(f"replay({min(fixed)}=...): it trains once from `weights`, and writes nothing. Leave it out.")
+        raise ValueError(
+            f"replay({min(fixed)}=...): replay trains once from `weights`, for as many rounds as they cover, and "
+            "writes nothing, so this option does not apply. Leave it out."
+        )
     of_call = {name: options.pop(name) for name in _options.names("call") if name in options}
     design, of_call = _planning.designed([method], None, shared | options, train, of_call)
     workloads = _planning.workloads_of(design, of_call)
     with workloads.context():
         cell, *others = _planning.planned(design, of_call, workloads)[1]
         if any(other.label == cell.label for other in others):
-            raise ValueError("replay: its options make several settings. Give one value for each.")
+            raise ValueError(
+                "replay: the options describe several settings, but replay repeats a single run. Give one value for "
+                "each option."
+            )
         return Replay(tuple(_differences(cell, start, theirs)), tolerance)
 
 
@@ -150,8 +156,9 @@ def _by_round(weights: Any, personal: Mapping[int, Mapping[int, Weights]]) -> _M
     listed = weights if isinstance(weights, Mapping) else dict(enumerate(weights))
     if not all(map(_validate.is_whole, [*listed, *personal])) or 0 not in listed or not {*listed, *personal} - {0}:
         raise ValueError(
-            "replay(weights): give a list of the global model's weights: the initial ones, and then those after each "
-            "round. In PyTorch, append copy.deepcopy(net.state_dict())."
+            "replay(weights): the weights must cover the start and at least one round, so give a list of the global "
+            "model's weights at the start and after each round. In PyTorch, append copy.deepcopy(net.state_dict()) "
+            "each time."
         )
     theirs: _Models = {int(round): {None: x} for round, x in listed.items()}
     for round, clients in personal.items():
@@ -175,17 +182,23 @@ def _differences(cell: Cell, first: Weights, theirs: _Models) -> list[Difference
                 differences.append(Difference(moment.round, name, client, _gap(_like(name, x, ours), x), moved))
     if not any(one.moved != 0 for one in differences):
         raise ValueError(
-            "replay(weights): no tensor ever changes. A state_dict shares the memory of its module, so append "
-            "copy.deepcopy(net.state_dict())."
+            "replay(weights): no tensor ever changes between the rounds, probably because a state_dict shares its "
+            "tensors with the module. Append copy.deepcopy(net.state_dict()) after each round."
         )
     return differences
 
 
 def _personal(label: str, personal: Any, num_clients: int, state: Tree, client: int) -> Tree:
     if personal is None:
-        raise ValueError(f"replay(personal=...): {label} has only a global model. Leave `personal` out.")
+        raise ValueError(
+            f"replay(personal=...): {label} has only a global model, so there are no personal models to compare. Leave "
+            "`personal` out."
+        )
     if not _validate.is_whole(client) or client >= num_clients:
-        raise ValueError(f"replay(personal=...): it names client {client!r}. Give numbers from 0 to {num_clients - 1}.")
+        raise ValueError(
+            f"replay(personal=...): it names client {client!r}, which does not exist. Number the clients from 0 to "
+            f"{num_clients - 1}."
+        )
     return personal(state, client)
 
 
@@ -217,7 +230,9 @@ def _with_weights(model: Any, params: Tree, weights: Mapping[str, np.ndarray]) -
     for name, x in weights.items():
         _like(name, x, ours)
     if missing := [name for name in ours if name not in weights]:
-        raise ValueError(f"replay(weights): the initial ones lack {missing[0]}. Give all tensors of the model there.")
+        raise ValueError(
+            f"replay(weights): the initial weights lack {missing[0]}. Give all tensors of the model in weights[0]."
+        )
     if is_torch:
         return models.from_state_dict(model, own | {name: _torch.tensor(x) for name, x in weights.items()})
     leaves, structure = jax.tree.flatten(params)
@@ -231,11 +246,14 @@ def _with_weights(model: Any, params: Tree, weights: Mapping[str, np.ndarray]) -
 def _like(name: str, theirs: np.ndarray, ours: dict[str, np.ndarray]) -> np.ndarray:
     """The tensor of jfed's model that has the name and the shape of the other program's."""
     if name not in ours:
-        raise ValueError(f"replay(weights): the model has no {name}. Its tensors are {_validate.shown(list(ours))}.")
+        raise ValueError(
+            f"replay(weights): the model has no {name}, which the weights contain. Give the model of the original run, "
+            f"or name the tensors as this model does: {_validate.shown(list(ours))}."
+        )
     if ours[name].shape != theirs.shape:
         raise ValueError(
-            f"replay(weights): {name} has the shape {theirs.shape}, and {ours[name].shape} in the model. Give the "
-            "model of that run."
+            f"replay(weights): {name} has the shape {theirs.shape} in the weights, but {ours[name].shape} in the "
+            "model. Give the model of the run that the weights come from."
         )
     return ours[name]
 

@@ -145,7 +145,7 @@ def cli(
         chosen = dataclasses.replace(chosen, **{name: smoke[name] for name in untouched})
     former = {name: x for name, x in (former_defaults or {}).items() if name not in named}
 
-    @_joining.joined("--join-cluster" in flags, None if join else "the script does not ask for it")
+    @_joining.joined("--join-cluster" in flags, None if join else "the script does not ask to join them")
     def script() -> None:
         if "--strict" in flags:
             messages.strict()
@@ -271,7 +271,10 @@ def over_cells(
       `(run, results)`, the experiment's own folder and the result of each cell by its name.
     """
     if odd := [cell for cell in cells if Path(cell).name != cell or cell in (".", "..")]:
-        raise ValueError(f"over_cells(cells={odd}): each names a folder; leave out slashes.")
+        raise ValueError(
+            f"over_cells(cells={odd}): each entry of `cells` names a folder, so it cannot contain a slash or be '.' or "
+            "'..'. Rename these entries."
+        )
     with (
         _opened(name, options, ("out", "resume")) as (whole, settings),
         report.progress(len(cells), name, unit="cells", writer=whole.writer) as advance,
@@ -343,9 +346,12 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
 
     A new folder is removed if the experiment fails before it has a row or a result.
     """
-    _validate.at_least_one(name, "seeds", options.seeds, "1 runs once")
+    _validate.at_least_one(name, "seeds", options.seeds, "it is the number of runs, so give 1 to run once")
     if options.resume and options.out is None:
-        raise ValueError(f"{name}(resume=True, out=None): there is nothing to resume; give the run's folder as --out.")
+        raise ValueError(
+            f"{name}(resume=True, out=None): there is nothing to resume without a folder, so give the run's folder as "
+            "--out."
+        )
     out = _files.stored(options.out or _processes.of_first(f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
     if options.resume:

@@ -133,18 +133,37 @@ def sweep(
      [2.  2. ]]
     """
     for name, value in (("rounds", rounds), ("seeds", seeds), ("seeds_at_once", seeds_at_once)):
-        _validate.at_least_one("sweep", name, value, "1 is the least there is to run")
+        _validate.at_least_one("sweep", name, value, "give 1 or more")
     every = rounds if every is None else every
-    _validate.at_least_one("sweep", "every", every, "leave it out to evaluate the end only")
+    _validate.at_least_one(
+        "sweep",
+        "every",
+        every,
+        "it is the number of rounds between evaluations, so leave it out to evaluate only at the end",
+    )
     if rounds % every:
-        raise ValueError(f"sweep(every={every}): every must divide rounds={rounds}; choose another of the two.")
+        raise ValueError(
+            f"sweep(every={every}): every must divide rounds={rounds}, so that the last round is evaluated. Change "
+            "`every` or `rounds`."
+        )
     if (evaluate := _validate.one_of("sweep", evaluate=evaluate, judge=judge)) is None:
-        raise ValueError("sweep(evaluate=None): there is no metric; give a function params -> {name: scalar}.")
+        raise ValueError(
+            "sweep(evaluate=None): there is no metric by which to compare the runs. Give `evaluate`, a function from "
+            "params to a dict of scalar metrics."
+        )
     if memory is not None:
-        _validate.positive("sweep", "memory", memory, "leave it out to use what the device has")
+        _validate.positive(
+            "sweep",
+            "memory",
+            memory,
+            "it is a number of bytes, so leave it out to use the memory of the device",
+        )
     devices = 1 if mesh is None else devices_along("sweep", mesh, axis)
     if mesh is not None and not set(mesh.devices.flat) <= set(jax.local_devices()):
-        raise ValueError("sweep(mesh=...): the mesh spans processes; give each process its own part of the grid.")
+        raise ValueError(
+            "sweep(mesh=...): the mesh spans processes, but a sweep runs within one process. Give each process a mesh "
+            "of its local devices and its own part of the grid."
+        )
     settings = _product(grid)
     for setting in settings:
         make(**setting)
@@ -223,9 +242,15 @@ def _product(grid: Mapping[str, Sequence[float]]) -> list[dict[str, float]]:
     values = {name: np.asarray(column) for name, column in grid.items()}
     for name, column in values.items():
         if column.ndim != 1 or not column.size or column.dtype.kind not in "iuf" or not np.all(np.isfinite(column)):
-            raise ValueError(f"sweep(grid[{name!r}]={_validate.shown(grid[name])}): give a list of finite numbers.")
+            raise ValueError(
+                f"sweep(grid[{name!r}]={_validate.shown(grid[name])}): give a list of one or more finite numbers to "
+                "try, such as [0.01, 0.1]."
+            )
     if not values:
-        raise ValueError("sweep(grid={}): there is nothing to sweep; name a hyperparameter and its values.")
+        raise ValueError(
+            "sweep(grid={}): there is nothing to sweep; name a hyperparameter and its values, as in "
+            "grid={'learning_rate': [0.01, 0.1]}."
+        )
     columns = [column.tolist() for column in values.values()]
     return [dict(zip(values, combination, strict=True)) for combination in itertools.product(*columns)]
 
@@ -247,8 +272,8 @@ def _scalars(metrics: dict[str, jax.Array]) -> dict[str, jax.Array]:
     for name, value in metrics.items():
         if jnp.shape(value) != ():
             raise ValueError(
-                f"sweep(evaluate): metric {name!r} has shape {jnp.shape(value)}; each metric must be a scalar, "
-                "so take a mean."
+                f"sweep(evaluate): metric {name!r} has shape {jnp.shape(value)}, but each metric must be a scalar. "
+                "Make `evaluate` return its mean."
             )
     return metrics
 
@@ -292,8 +317,8 @@ def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float) 
     one = bytes_of(1)
     if one > budget:
         raise ValueError(
-            f"sweep(memory={budget:.0f}): one setting alone needs {report.human_bytes(one)}; raise memory, or use "
-            "a client map of fewer lanes."
+            f"sweep(memory={budget:.0f}): one setting alone needs {report.human_bytes(one)}, which exceeds this limit "
+            "in bytes. Raise `memory`, or train fewer clients at once by giving the method client_map=clients.lanes(1)."
         )
     while needed > budget:
         each = (needed - one) / (size - 1)
@@ -316,7 +341,10 @@ def best_setting(result: Sweep | report.Grid, metric: str, *, order: Callable | 
     """
     best = _best("best_setting", result, metric, order)
     if best is None:
-        raise ValueError(f"best_setting({metric!r}): no setting ended finite; sweep lower learning rates.")
+        raise ValueError(
+            f"best_setting({metric!r}): no setting ended with a finite value of this metric, so all runs seem to have "
+            "diverged. Sweep lower learning rates."
+        )
     return result.settings[best]
 
 
@@ -419,4 +447,7 @@ def _best(where: str, result: Sweep | report.Grid, metric: str, order: Callable 
 
 def _check_metric(where: str, result: Sweep | report.Grid, metric: str) -> None:
     if metric not in result.curves:
-        raise ValueError(f"{where}(metric={metric!r}): the sweep evaluated {sorted(result.curves)}; name one of them.")
+        raise ValueError(
+            f"{where}(metric={metric!r}): the sweep evaluated {sorted(result.curves)}, but not this metric. Give one "
+            "of those names."
+        )

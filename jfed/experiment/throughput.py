@@ -60,7 +60,12 @@ def throughput_of(model: Pretrained | Part, *, examples: int, length: int, mesh:
       The value for `record(throughput=)`.
     """
     for name, value in (("examples", examples), ("length", length)):
-        _validate.at_least_one("throughput_of", name, value, "count those of one round")
+        _validate.at_least_one(
+            "throughput_of",
+            name,
+            value,
+            "`examples` is the number of sequences that one round trains on, and `length` the number of tokens in each",
+        )
     published("throughput_of", model)
     devices = jax.local_devices()[:1] if mesh is None else list(mesh.devices.flat)
     return _of_any_model(model, examples=examples, length=length, devices=devices)
@@ -105,5 +110,8 @@ def _peak(kind: str, is_cpu: bool) -> float:
     x = jax.random.normal(jax.random.key(0), (side, side), dtype)
     found = 2 * side**3 / min(timeit.repeat(lambda: (x @ x).block_until_ready(), number=1, repeat=5))
     if _processes.index() == 0:
-        messages.note(f"MFU is a share of {found / 1000000000000.0:.3g} TFLOP/s, measured for one {kind}")
+        messages.note(
+            "jfed does not know the peak speed of this device, so model FLOP utilisation (MFU) is relative to "
+            f"{found / 1e12:.3g} TFLOP/s, measured by a matrix product on one {kind}"
+        )
     return found

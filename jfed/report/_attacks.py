@@ -61,8 +61,12 @@ def attack_table(
     """
     style, groups = _tables.style_of(path, style), by_attack(result)
     if not groups or style == "csv":
-        cause = "CSV holds one table" if groups else "the settings of this comparison do not differ by their attack"
-        raise ValueError(f"attack_table: {cause}; take result.table, or compare with several names under `attack`.")
+        cause = (
+            "this makes several tables, but a CSV file holds only one. Choose another style"
+            if groups
+            else "the settings do not differ by their attack. Run compare with several names under `attack`"
+        )
+        raise ValueError(f"attack_table: {cause}, or use result.table instead.")
     names = _columns.usual(result) if columns is None else _validate.listed(columns)
     defended = by_defence(result)
     sources = {_without(plan.setting, _part(plan, "attack")): plan.setting for plan in defended.plans}
@@ -124,8 +128,8 @@ def plot_durability(result: "Comparison", path: str | os.PathLike | None = None,
     ends = _columns.attack_ends(result)
     if not ends:
         raise ValueError(
-            "plot_durability: no attack with a target ends before the last round; compare with attack='backdoor' and "
-            "an attack_end below rounds."
+            "plot_durability: the plot needs a targeted attack that ends before the last round, and this comparison "
+            "has none. Run compare with attack='backdoor' and an attack_end below `rounds`."
         )
     label, factor = _columns.label_of(result, "attack_success")
     curves: dict[str, dict[str, tuple]] = {}

@@ -122,7 +122,10 @@ def with_costs_of_steps(cell: Cell, plan: Plan) -> Cell:
 def column_of(cell: Cell, name: str) -> np.ndarray:
     """The curves of a name, or a `ValueError` that lists the names."""
     if name not in cell.curves:
-        raise ValueError(f"comparison: {cell.method} has no {name!r}; choose among {', '.join(cell.curves)}.")
+        raise ValueError(
+            f"comparison: {cell.method} has no {name!r} among its recorded metrics; choose among "
+            f"{', '.join(cell.curves)}."
+        )
     return cell.curves[name]
 
 
@@ -183,7 +186,9 @@ def final_summary(folder: Path, rounds: int | None) -> dict[str, Any] | None:
     except FileNotFoundError:
         return None
     except _files.MISFIT as error:
-        raise ValueError(f"{folder / 'summary.json'} is damaged; restore it, or remove it and resume.") from error
+        raise ValueError(
+            f"{folder / 'summary.json'} is damaged. Restore it from a backup, or remove it and resume the comparison."
+        ) from error
     end = summary.get("round", math.inf)
     is_cut = "round" in summary and last_round(folder) < end  # as by a copy that broke off
     return summary if end >= (rounds or 0) and not is_cut else None
@@ -224,7 +229,9 @@ def read_grid(path: Path, seeds: int | None = None) -> Grid:
         grid = Grid(**_files.read_json(path))
         curves = {name: np.array(x, float)[:, :seeds] for name, x in grid.curves.items()}
     except _files.MISFIT as error:
-        raise ValueError(f"{path} is damaged ({error}); restore it, or remove its folder to train anew.") from error
+        raise ValueError(
+            f"{path} is damaged ({error}). Restore it from a backup, or remove its folder to train these runs anew."
+        ) from error
     return Grid(grid.settings, np.array(grid.rounds), curves, np.array(grid.seconds)[:seeds])
 
 

@@ -20,11 +20,11 @@ _FEWEST_ROUNDS = 20  # of a run without such a neighbour; a shorter one may only
 
 _EXPECTED = {"attackers", "tasks", "forget"}  # facts of runs whose fall to chance is a result
 _CAUSES = {  # by a fact of the run; the first that it has counts, and its method's own comes after privacy
-    "guarantee": "The noise of differential privacy may hide the updates; take a larger budget or more clients.",
-    "privacy": "The noise of differential privacy may hide the updates; take a larger budget or more clients.",
+    "guarantee": "The noise of differential privacy may hide the updates; use a larger epsilon or more clients.",
+    "privacy": "The noise of differential privacy may hide the updates; use a larger epsilon or more clients.",
     "at_chance": "{}",
-    "uplink": "Compression may lose the updates; compress less, or add error feedback.",
-    "downlink": "Compression may lose the changes of the model; compress less.",
+    "uplink": "Compression may discard too much of the updates; compress less, or add error feedback.",
+    "downlink": "Compression of the downlink may discard too much of the model's changes; compress less.",
 }
 _USUAL = "The usual cause is an unsuitable learning rate; try others with --tune learning_rate=0.001,0.01,0.1."
 

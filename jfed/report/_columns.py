@@ -240,7 +240,10 @@ def named(result: "Comparison", name: str) -> Column:
         return column._replace(title=f"{'last' if count == 1 else f'mean of last {count},'} {column.title}")
     if not is_metric and result.finished:
         known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
-        raise ValueError(f"comparison: {result.cells[0].method} has no {name!r}; choose among {', '.join(known)}.")
+        raise ValueError(
+            f"comparison: {result.cells[0].method} has no {name!r} to show as a column; choose among "
+            f"{', '.join(known)}."
+        )
     return of_metric(result, name)
 
 
@@ -275,7 +278,10 @@ def own(result: "Comparison", title: str, values: Mapping[Any, Any]) -> Column:
     """A user's column, from its values by method or by method and setting."""
     keys = keys_of(result)
     if values and not any((method, setting) in values or method in values for method, setting in keys):
-        raise ValueError(f"table(beside[{title!r}]): no key names a row; use {keys[0]} or its method.")
+        raise ValueError(
+            f"table(beside[{title!r}]): no key names a row of the table. Use method labels as keys, or (method, "
+            f"setting) pairs such as {keys[0]}."
+        )
     found = [values.get((method, setting), values.get(method)) for method, setting in keys]
     return Column(str(title), [_number_or_text(value) for value in found])
 

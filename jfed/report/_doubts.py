@@ -78,4 +78,10 @@ def _read(path: Path) -> list[Doubt]:
     try:
         return [Doubt(str(one["category"]), str(one["text"])) for one in _files.read_json(path)["warnings"]]
     except _files.MISFIT:
-        return [Doubt(messages.ResultInDoubt.__name__, f"{FILE} was damaged, so warnings of this run are lost.")]
+        return [
+            Doubt(
+                messages.ResultInDoubt.__name__,
+                f"{FILE} was damaged, so the earlier warnings of this run are lost. They cannot be recovered, except "
+                "by training the run anew.",
+            )
+        ]

@@ -108,7 +108,9 @@ def open_run(
     writer = _processes.index() == 0 if writer is None else writer
     run = Run(folder, config, writer, track)
     if track == "tensorboard":
-        _files.require_disk(folder, "track='tensorboard'", "choose a local folder, or wandb or mlflow")
+        _files.require_disk(
+            folder, "track='tensorboard'", "choose a local folder, or use track='wandb' or track='mlflow'"
+        )
     if track:
         _trackers.package(track)
     if not writer:
@@ -124,8 +126,8 @@ def open_run(
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
             rewind(run, sys.maxsize)  # so that the next row starts on a line of its own
     except OSError as error:
-        cure = "choose another --out or change its permissions."
-        raise ValueError(f"open_run({folder}): cannot be written ({error.strerror}); {cure}") from error
+        cure = "choose another --out, or change the folder's permissions."
+        raise ValueError(f"open_run({folder}): this folder cannot be written ({error.strerror}); {cure}") from error
     return run
 
 
@@ -135,7 +137,10 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
     found = [path.name for path in folder.iterdir()] if folder.exists() else []
     others = {name for name in found if name != "config.json.tmp" and not name.startswith(".")}
     if others:
-        raise ValueError(f"open_run({folder}): holds {min(others)} but no run; choose another --out.")
+        raise ValueError(
+            f"open_run({folder}): this folder holds {min(others)} but no run, and a new run needs an empty folder. "
+            "Choose another --out."
+        )
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"config": config, "environment": _environment(), "format": _formats.RUN}
     content["partitions"] = _formats.PARTITIONS
@@ -223,7 +228,10 @@ def log(run: Run, row: Mapping[str, Any]) -> None:
     """
     row = _plain(row, "row")
     if isinstance(row.get("round"), bool) or not isinstance(row.get("round"), int):
-        raise ValueError(f"log(row={row}): needs a whole number under 'round'; add the rounds completed.")
+        raise ValueError(
+            f"log(row={row}): each row needs a whole number under 'round'. Add the number of completed rounds to the "
+            f"row, as in {{'round': 10, ...}}."
+        )
     if run.writer:
         if run.track:
             _tracker(run, run.track).log(row)
@@ -287,7 +295,10 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
 def save(run: Run, **values: Any) -> None:
     """Writes each value to a JSON file beside the settings: `save(run, rules=table.rules)` writes `rules.json`."""
     if taken := values.keys() & {"config", "summary"}:
-        raise ValueError(f"save({min(taken)}=...): {min(taken)}.json is the run's own file; choose another name.")
+        raise ValueError(
+            f"save({min(taken)}=...): {min(taken)}.json is the run's own file, which this call would overwrite. Save "
+            "the value under another name."
+        )
     for name, value in values.items() if run.writer else ():
         _files.write(run.folder / f"{name}.json", json.dumps(_plain(value, name), allow_nan=False))
 
@@ -313,19 +324,25 @@ def _check_same_run(folder: Path, config: dict[str, Any], resume: bool) -> None:
     """Raises a `ValueError` unless the run in `folder` may be resumed with `config`."""
     if not resume:
         raise ValueError(
-            f"open_run({folder}): holds a run already; continue it with --resume or choose another --out. "
+            f"open_run({folder}): this folder holds a run already; continue it with --resume or choose another --out. "
             "In a notebook, pass resume=True, or another folder."
         )
     _formats.check_file(folder / "config.json", _formats.RUN)
     try:
         held = _flat(_files.read_json(folder / "config.json")["config"])
     except _files.MISFIT as error:
-        raise ValueError(f"open_run({folder}): config.json is damaged; choose another --out.") from error
+        raise ValueError(
+            f"open_run({folder}): config.json is damaged, so the run cannot be resumed. Restore the file from a "
+            "backup, or choose another --out."
+        ) from error
     given = _flat(config)
     names = [name for name in {**held, **given} if held.get(name, "absent") != given.get(name, "absent")]
     if names:
         changes = ", ".join(f"{n} was {held.get(n, 'absent')!r}, is {given.get(n, 'absent')!r}" for n in names)
-        raise ValueError(f"open_run({folder}): another config ({changes}); use the old one or choose another --out.")
+        raise ValueError(
+            f"open_run({folder}): the run in this folder began with another config ({changes}). Use the original "
+            "options to resume it, or choose another --out."
+        )
 
 
 def _flat(config: dict[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -391,7 +408,9 @@ def _plain(value: Any, name: str, nonfinite: Callable[[float], Any] = lambda _: 
         return [_plain(item, f"{name}[{i}]", nonfinite) for i, item in enumerate(value)]
     if isinstance(value, jax.Array | np.ndarray | np.generic) and np.asarray(value).dtype.kind != "O":
         return _plain(np.asarray(value).tolist(), name, nonfinite)
-    raise ValueError(f"{name}={value!r}: a {type(value).__name__} is not JSON; give numbers, strings, lists or dicts.")
+    raise ValueError(
+        f"{name}={value!r}: a {type(value).__name__} cannot be saved as JSON. Give numbers, strings, lists or dicts."
+    )
 
 
 def _lines(folder: Path) -> list[tuple[str, dict[str, Any]]]:
@@ -400,7 +419,7 @@ def _lines(folder: Path) -> list[tuple[str, dict[str, Any]]]:
     if not path.is_file():
         if (folder / "config.json").is_file():
             return []
-        raise ValueError(f"rows({folder}): holds no metrics.jsonl; give the folder of a run.")
+        raise ValueError(f"rows({folder}): this folder holds no metrics.jsonl; give the folder of a run.")
     content = _files.content(path)
     lines = re.split("\r\n?|\n", content.decode(json.detect_encoding(content), "replace"))
     found: list[tuple[str, dict[str, Any]]] = []
@@ -408,7 +427,7 @@ def _lines(folder: Path) -> list[tuple[str, dict[str, Any]]]:
         if not line.strip():
             continue
         row: Any = None
-        reason = "it needs UTF-8, and a whole number under 'round'"
+        reason = "each line must be a JSON object in UTF-8 with a whole number under 'round'"
         try:
             row = json.loads(line)
         except (ValueError, RecursionError) as error:
@@ -418,7 +437,7 @@ def _lines(folder: Path) -> list[tuple[str, dict[str, Any]]]:
         completed = row.get("round") if isinstance(row, dict) else None
         if not isinstance(completed, int | float) or completed % 1 != 0 or "\ufffd" in line:
             raise ValueError(
-                f"rows({folder}): line {number} of metrics.jsonl is damaged ({reason}); correct or remove it."
+                f"rows({folder}): line {number} of metrics.jsonl is damaged ({reason}); correct or remove that line."
             )
         found.append((line + "\n", row))
     return found

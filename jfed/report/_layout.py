@@ -37,7 +37,9 @@ def table(
         name = next((label for (label, _), key in zip(labels, keys, strict=True) if key[0] == against), None)
         if name is None:
             known = list(dict.fromkeys(method for method, _ in keys))
-            raise ValueError(f"table(against={against!r}): it is no row of the table. Choose among {known}.")
+            raise ValueError(
+                f"table(against={against!r}): the table has no method with this label. Choose among {known}."
+            )
         place = _tested_column(result, names, found)
         differences = _significance.to_method(result, keys, found[place], against)
         if style == "csv":
@@ -61,7 +63,10 @@ def chosen(result: "Comparison", methods: Sequence[str] | None, settings: Sequen
     settings = _known("settings", settings, [setting for _, setting in keys])
     order = [(method, setting) for setting in settings for method in methods if (method, setting) in keys]
     if not order:
-        raise ValueError(f"comparison: {methods} did not run in {settings}. Choose others.")
+        raise ValueError(
+            f"comparison: the methods {methods} did not run in the settings {settings}. Choose other methods or "
+            "settings."
+        )
     cells, plans = {key_of(one): one for one in result.cells}, {key_of(one): one for one in result.plans}
     own = [plans[key] for key in order if key in plans]
     result = dataclasses.replace(result, colours=_colours.order(result))
@@ -77,7 +82,10 @@ def _known(argument: str, asked: Sequence[str] | None, labels: Sequence[str]) ->
     asked = known if asked is None else list(dict.fromkeys(_validate.listed(asked)))
     for label in asked:
         if label not in known:
-            raise ValueError(f"comparison({argument}): there is no {label!r}. Choose among {known}.")
+            raise ValueError(
+                f"comparison({argument}): there is no {label!r} among the {argument} of this comparison. Choose among "
+                f"{known}."
+            )
     return asked
 
 
@@ -85,5 +93,8 @@ def _tested_column(result: "Comparison", names: Sequence[str], columns: Sequence
     """The place of the comparison's metric, or else of the first column with a number for each seed."""
     over_seeds = [place for place, column in enumerate(columns) if column.missing]
     if not over_seeds:
-        raise ValueError(f"table(against=...): no column has results to compare. Add one, such as {result.metric}.")
+        raise ValueError(
+            "table(against=...): no column has a result for each seed, so there are no differences to compute. Add a "
+            f"metric such as {result.metric} to `columns`."
+        )
     return names.index(result.metric) if result.metric in names else over_seeds[0]

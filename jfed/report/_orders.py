@@ -65,7 +65,10 @@ def order_of(where: str, metric: str, order: Callable | None = None) -> Callable
     if order is None:
         return known_order(metric) or max
     if order not in (max, min):
-        raise ValueError(f"{where}(order={order!r}): order must be max or min; max if more of it is better.")
+        raise ValueError(
+            f"{where}(order={order!r}): order must be max or min, as Python's built-in function. Give max if higher "
+            "values of the metric are better, and min if lower values are."
+        )
     return order
 
 

@@ -109,8 +109,8 @@ def by_client(path: Path) -> dict[str, np.ndarray]:
         columns = dict(zip(head, np.array(body, float).reshape(len(body), len(head)).T, strict=True))
         return {"client": columns["client"]} | columns
     except (csv.Error, *_files.MISFIT) as error:
-        cure = "a spreadsheet may have saved it in another way; restore or remove it"
-        raise ValueError(f"report {path}: the file is damaged ({type(error).__name__}: {error}); {cure}.") from None
+        cure = "If a spreadsheet program has changed its format, restore the original file. Otherwise remove the file"
+        raise ValueError(f"report {path}: the file is damaged ({type(error).__name__}: {error}). {cure}.") from None
 
 
 def is_number(value: Any) -> bool:
@@ -124,11 +124,20 @@ def _folder(path: Path) -> Folder:
         held, summary = _files.read_json(path / "config.json"), _summary(path)
         config, environment = _flat(held["config"]), dict(held.get("environment", {}))
     except (FileNotFoundError, NotADirectoryError):
-        raise ValueError(f"report {path}: holds no run; give the folder that an experiment printed.") from None
+        raise ValueError(
+            f"report {path}: this path holds no run; give the folder that an experiment or comparison wrote (its "
+            "--out)."
+        ) from None
     except OSError as error:
-        raise ValueError(f"report {path}: cannot be read ({error.strerror}).") from None
+        raise ValueError(
+            f"report {path}: cannot be read ({error.strerror}). Check that you have permission to read this folder and "
+            "its files."
+        ) from None
     except _files.MISFIT as error:
-        raise ValueError(f"report {path}: config.json or summary.json is damaged ({error}).") from error
+        raise ValueError(
+            f"report {path}: config.json or summary.json is damaged ({error}). Restore the file from a backup, or "
+            "leave this folder out of the report."
+        ) from error
     folder = Folder(path.resolve().name, path, config, environment, summary, (path / "summary.json").exists(), [])
     if _is_comparison(path):
         result = read_comparison(path, partial=True)
@@ -153,7 +162,10 @@ def _is_comparison(path: Path) -> bool:
     try:
         index = _files.read_json(path / "cells.json")
     except _files.MISFIT as error:
-        raise ValueError(f"report {path}: cells.json is damaged ({error}); restore it.") from error
+        raise ValueError(
+            f"report {path}: cells.json is damaged ({error}). Restore the file from a backup, or leave this folder out "
+            "of the report."
+        ) from error
     return isinstance(index, dict) and {"metric", "caption", "cells"} <= index.keys()
 
 
@@ -200,7 +212,10 @@ def _entry(folder: Path, name: str) -> Entry:
     try:
         return Entry(name, folder, seeds, series, _summary(folder), finished, {})
     except _files.MISFIT as error:
-        raise ValueError(f"report {folder}: summary.json is damaged ({error}).") from error
+        raise ValueError(
+            f"report {folder}: summary.json is damaged ({error}). Restore the file from a backup, or remove it and "
+            "resume the run."
+        ) from error
 
 
 def _series(seeds: Sequence[Path], finished: bool) -> dict[str, Series]:

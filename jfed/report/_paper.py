@@ -48,7 +48,9 @@ def read_index(folder: Path) -> dict[str, dict[str, Any]]:
         stored = dict(_files.read_json(folder / INDEX)["experiments"])
         return {name: dict(one) for name, one in stored.items() if NAME.fullmatch(name)}
     except _files.MISFIT as error:
-        raise ValueError(f"{folder / INDEX} is damaged ({error}); remove it, and resume the experiments.") from None
+        raise ValueError(
+            f"{folder / INDEX} is damaged ({error}). Remove this file, and run the experiments again with --resume."
+        ) from None
 
 
 def write_index(folder: Path, experiments: dict[str, dict[str, Any]], colours: Sequence[str] | None = None) -> None:

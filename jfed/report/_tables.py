@@ -76,7 +76,10 @@ def style_of(path: str | os.PathLike | None, style: str | None) -> str:
     style = style or ("text" if path is None else _STYLES.get(_files.stored(path).suffix.lower()))
     if style is None or style not in _STYLES.values():
         known = ", ".join(f"{name} ({ending})" for ending, name in _STYLES.items())
-        raise ValueError(f"table({path}, style={style!r}): choose a style or an ending among {known}.")
+        raise ValueError(
+            f"table({path}, style={style!r}): the format of the table is unknown. Choose a style or a file ending "
+            f"among {known}."
+        )
     return style
 
 

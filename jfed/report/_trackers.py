@@ -102,7 +102,10 @@ def _wandb(folder: Path, config: Row, known: str | None) -> Tracker:
     except wandb.Error as error:
         if known:  # the id of a deleted run is refused, with no error of its own
             return _wandb(folder, config, None)
-        raise ValueError(f"track='wandb': {error} (WANDB_MODE=offline needs no account).") from error
+        raise ValueError(
+            f"track='wandb': Weights & Biases could not start the run ({error}). Log in with `wandb login`, or set "
+            "WANDB_MODE=offline, which needs no account."
+        ) from error
     resumed = bool(known and (run.resumed or run.offline))  # offline, the parts of a run are joined when they are sent
     run.define_metric("*", step_metric="round")  # wandb's own step cannot go back to a checkpoint
     return Tracker(

@@ -171,25 +171,44 @@ class Comparison:
             if key_of(cell) == (method, setting):
                 return cell
         if (method, setting) in keys_of(self):
-            raise ValueError(f"comparison[{method!r}, {setting!r}]: no seed of it has finished; read it again later.")
+            raise ValueError(
+                f"comparison[{method!r}, {setting!r}]: no seed of this method has finished yet. Call "
+                "report.read_comparison again when a run has ended, or resume the comparison."
+            )
         methods, settings = (list(dict.fromkeys(names)) for names in zip(*keys_of(self), strict=True))
         if method in methods and setting in settings:
-            raise ValueError(f"comparison[{method!r}, {setting!r}]: it was left out of this setting; choose another.")
-        raise ValueError(f"comparison[{method!r}, {setting!r}]: choose a method of {methods}, a setting of {settings}.")
+            raise ValueError(
+                f"comparison[{method!r}, {setting!r}]: this method was left out of this setting, so it has no results "
+                "there. Choose another method or setting."
+            )
+        raise ValueError(
+            f"comparison[{method!r}, {setting!r}]: the comparison has no such method or setting. Choose a method of "
+            f"{methods} and a setting of {settings}."
+        )
 
     def grid(self, method: str, setting: str = "") -> Grid:
         """The curves of all settings of a method's `grid`."""
         cell = self.cell(method, setting)
         if not (cell.folder / "grid.json").exists():
-            raise ValueError(f"comparison.grid({method!r}): it has none; give compare(..., grid={{name: values}}).")
+            raise ValueError(
+                f"comparison.grid({method!r}): this method was not run with a grid. Run it with compare(..., "
+                f"grid={{name: values}})."
+            )
         return read_grid(cell.folder / "grid.json", len(cell.curves["round"]))
 
     def tuning(self, method: str, setting: str = "") -> Grid:
         """The curves on validation data of all values that a method's `tune` has tried, in seed 0."""
         cell = self.cell(method, setting)
         if not (cell.folder / f"{TUNING_CURVES}.json").exists():
-            cause = "the version that tuned it kept only the winner" if cell.tuned else "it was not tuned"
-            raise ValueError(f"comparison.tuning({method!r}): {cause}; give tune={{name: values}} and a new label.")
+            cause = (
+                "an earlier jfed tuned this method and kept only the best values"
+                if cell.tuned
+                else "this method was not tuned"
+            )
+            raise ValueError(
+                f"comparison.tuning({method!r}): {cause}, so there are no tuning curves. Run the method again under a "
+                f"new label, with compare(..., tune={{name: values}})."
+            )
         return read_grid(cell.folder / f"{TUNING_CURVES}.json")
 
     def difference(
@@ -208,7 +227,12 @@ class Comparison:
           `mean`, the 95 % interval from `low` to `high`, the two-sided `p`, and the number of `seeds`. With one seed,
           or the same difference in each, interval and `p` are NaN; if a seed has diverged, so is the mean.
         """
-        _validate.at_least_one("difference", "comparisons", comparisons, "1 leaves the test uncorrected")
+        _validate.at_least_one(
+            "difference",
+            "comparisons",
+            comparisons,
+            "it is the number of tests for the Bonferroni correction, and 1 means no correction",
+        )
         keys = [key_of(self.cell(label, setting)) for label in (method, other)]
         first, second = _significance.of_shared_seeds(self, keys, [self.final(*key, metric=metric) for key in keys])
         return _significance.paired(first, second, comparisons)
@@ -279,7 +303,10 @@ class Comparison:
         cell = self.cell(method, setting)
         (plan,) = (plan for plan in self.plans if key_of(plan) == key_of(cell))
         if "tasks" not in plan.facts:
-            raise ValueError(f"comparison.by_task({method!r}): it has no tasks. Give compare(..., tasks=5).")
+            raise ValueError(
+                f"comparison.by_task({method!r}): this method was not trained on a sequence of tasks. Run a continual "
+                "learning comparison, as in compare(..., tasks=5)."
+            )
         return _sets.by_task(cell, plan, _sets.metric_of(self, self.metric))
 
     def to_target(self, method: str, setting: str = "", *, cost: str = "round") -> np.ndarray:
@@ -297,7 +324,10 @@ class Comparison:
         """
         cell = self.cell(method, setting)
         if cell.target is None:
-            raise ValueError("to_target: the comparison has no target; give one, as in compare(..., target=0.8).")
+            raise ValueError(
+                "to_target: the comparison has no target for its metric. Run it with one, as in compare(..., "
+                "target=0.8)."
+            )
         (costs, values), target = self._from_start(cell, cost, self.metric), cell.target
         if _columns.is_logarithmic(self, self.metric):
             values, target = logarithm(values), logarithm(target)
@@ -342,8 +372,13 @@ class Comparison:
         asked = [c for c in asked if settings is None or c.setting in settings]
         if left_out := dict.fromkeys(cell.method for cell in asked if key_of(cell) not in with_x):
             timed = "Give compare(clock='exponential:1') to time all methods alike"
-            fix = timed if x == "simulated_seconds" else "Name the others as `methods`"
-            messages.warn(messages.Notice, f"figure(x={x!r}): it is not recorded for {', '.join(left_out)}", fix)
+            fix = timed if x == "simulated_seconds" else "Give the other methods as `methods` to draw only those"
+            messages.warn(
+                messages.Notice,
+                f"figure(x={x!r}): {x} is not recorded for {', '.join(left_out)}, so the figure leaves out these "
+                "methods",
+                fix,
+            )
         panels = {}
         for setting in dict.fromkeys(setting for _, setting in keys_of(self)) if settings is None else settings:
             if cells := self._chosen(drawn, setting, methods):
@@ -450,8 +485,8 @@ class Comparison:
         curves = {method: (per_x * at.mean(0), per_y * values) for method, (at, values) in curves.items()}
         if any(len(at) != values.shape[1] for at, values in curves.values()):
             raise ValueError(
-                f"figure(metric={metric!r}, x={x!r}): one of them was recorded only at the end of a run; show it with "
-                "table(columns=[...]), or record a curve with compare(evaluate=...)."
+                f"figure(metric={metric!r}, x={x!r}): {metric} or {x} was recorded only at the end of a run, so there "
+                "is no curve to draw. Show it with table(columns=[...]), or record a curve with compare(evaluate=...)."
             )
         notes = {c.method: _tables.in_seeds("diverged", self.diverged(*key_of(c))) for c in cells}
         target = cells[0].target
@@ -477,10 +512,13 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
     if not (folder / "cells.json").is_file():
         if (folder / _colours.INDEX).is_file() and (first := min(folder.glob("*/cells.json"), default=None)):
             raise ValueError(
-                f"read_comparison({folder}): it holds several experiments. Give the folder of one, such as "
-                f"{first.parent}, or see all by report.write_page."
+                f"read_comparison({folder}): this folder holds several experiments. Give the folder of one, such as "
+                f"{first.parent}, or see them all with report.write_page."
             )
-        raise ValueError(f"read_comparison({folder}): holds no comparison; give the folder `out` of run.compare.")
+        raise ValueError(
+            f"read_comparison({folder}): this folder holds no comparison. Give the folder that run.compare was given "
+            "as `out`."
+        )
     _formats.check_file(folder / "cells.json", _formats.COMPARISON)
     try:
         index = _files.read_json(folder / "cells.json")
@@ -501,10 +539,13 @@ def read_comparison(folder: str | os.PathLike, *, partial: bool = False) -> Comp
         sentences = tuple((str(text), int(rank)) for text, rank in index.get("sentences", ()))
         result = dataclasses.replace(result, cells=cells, colours=_colours.of_paper(folder.parent), sentences=sentences)
     except _files.MISFIT as error:
-        raise ValueError(f"read_comparison({folder}): a file is damaged ({error}); restore it.") from error
+        raise ValueError(
+            f"read_comparison({folder}): a file of this comparison is damaged ({error}). Restore the folder from a "
+            "backup, or run the comparison again in a new folder."
+        ) from error
     if not (finished or partial):
         raise ValueError(
-            f"read_comparison({folder}): it has not finished; run it again with resume=True or --resume, or read what "
-            "is done with partial=True."
+            f"read_comparison({folder}): the comparison has not finished; run it again with resume=True or --resume. "
+            "To read only the finished runs, give partial=True."
         )
     return result

@@ -81,7 +81,7 @@ def _watch(folders: _Folders, path: _Path | None = None, *, seconds: float = 3.0
 
 def _named(folders: _Folders) -> list[tuple[str | None, Path]]:
     if not (given := _validate.listed(folders.items() if isinstance(folders, Mapping) else folders)):
-        raise ValueError("write_page(folders=[]): give at least one run folder.")
+        raise ValueError("write_page(folders=[]): the list of folders is empty. Give at least one run folder.")
     return [(str(x[0]), _files.stored(x[1])) if isinstance(x, tuple) else (None, _files.stored(x)) for x in given]
 
 
@@ -95,7 +95,10 @@ def _saved(path: Path, page: str) -> Path:
     try:
         _files.write(path, page)
     except OSError as error:
-        raise ValueError(f"write_page({path}): cannot be written ({error.strerror}); name another --out.") from error
+        raise ValueError(
+            f"write_page({path}): the page cannot be written ({error.strerror}). Give another path, which is --out on "
+            "the command line."
+        ) from error
     return _display.file(path, lambda: ({"text/html": _FRAME.format(html.escape(page))}, {}))
 
 

@@ -85,8 +85,9 @@ def blueprint(stored: Description, facts: Mapping[str, str]) -> Blueprint:
     if re.search("standardised|normalised", facts.get("graph", "") + facts.get("problem", "")):
         messages.warn(
             messages.Notice,
-            "load_model: the folder does not hold how features were scaled, so this model needs scaled ones",
-            "Resume the comparison once, and it takes them as they are",
+            "load_model: this folder is from an earlier jfed and does not record how the features were scaled, so you "
+            "must scale the model's inputs yourself",
+            "Resume the comparison once to record the scaling, and the loaded model will accept unscaled features",
         )
     return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)
 
@@ -138,12 +139,16 @@ def report_unverified(cell: Cell, stored: Description, names: Sequence[str]) -> 
       names: of the values that `translated` could not verify.
     """
     if stored.format <= LAST_FORMAT and any(name.startswith("the source") for name in _identity.code_of(cell).source):
-        messages.note(f"The folder of {cell.label} does not hold what your functions read. It does from now on.")
+        messages.note(
+            f"The folder of {cell.label} is from an earlier jfed and does not record the variables that your functions "
+            "read, so earlier changes to them go unnoticed. jfed records them from now on."
+        )
     if names:
         messages.warn(
             messages.RunChanged,
-            f"compare: the {' and '.join(names)} of {cell.label} may differ from what an earlier jfed ran",
-            f"If you have changed it, {ANEW}",
+            f"compare: the {' and '.join(names)} of {cell.label} may differ from what the stored runs used, which jfed "
+            "cannot check in a folder of an earlier version",
+            f"If you have changed any of this, {ANEW}",
         )
 
 

@@ -31,7 +31,10 @@ def restate_epsilons(folder: Path, cell: Cell) -> None:
         with _folder.locked_cell(folder, seed, wait=False) as is_mine:  # else the process that has it does this
             has_changed |= is_mine and _restate(run, epsilon_after)
     if has_changed:
-        messages.note(f"The stored epsilons of {cell.label} are now for the delta in its caption, as new ones are.")
+        messages.note(
+            f"The epsilons that an earlier jfed stored for {cell.label} have been recomputed for the delta in the "
+            "table's caption, as in new runs. You need not do anything."
+        )
 
 
 def _restate(run: Path, epsilon_after: Callable[[int], float]) -> bool:

@@ -33,14 +33,17 @@ def as_begun(cell: Cell) -> Cell:
         is_local = _by_layer_name(paths, keeps_head=function in _KEEP_HEAD)
         begun = begun.with_values({"is_local": is_local})
         if list(map(is_local, paths)) != _local_today(cell, paths, is_local):
-            _warn(cell, f"keep {[path for path in paths if is_local(path)]} at the clients, against the paper")
+            _warn(
+                cell,
+                f"keep {[path for path in paths if is_local(path)]} local to the clients, unlike the method's paper",
+            )
     if function in _LORA and "whole_model" not in cell.given:
         begun = begun.with_values({"whole_model": True})
     if function is algorithms.fedrep:
         begun = begun if "epochs" in cell.given else begun.with_values({"epochs": 1})
         values = begun.first().by_name()
         if "epochs" in _by_name.takes(cell.work) and values["epochs"] <= values.get("head_epochs", 0):
-            _warn(cell, "have no epoch for the shared layers")
+            _warn(cell, "have no epoch in which the shared layers train")
     return begun
 
 
@@ -74,5 +77,7 @@ def _local_today(cell: Cell, paths: list[str], unless_known: Callable[[str], boo
 
 def _warn(cell: Cell, fault: str) -> None:
     messages.warn(
-        messages.DoubtfulComparison, f"compare: the runs of {cell.label} {fault}", f"To train it anew, {ANEW}"
+        messages.DoubtfulComparison,
+        f"compare: the runs of {cell.label} {fault}, because they continue with the defaults of an earlier jfed",
+        f"To train the method anew with the current defaults, {ANEW}",
     )

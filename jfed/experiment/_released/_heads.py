@@ -26,8 +26,9 @@ def as_begun(cell: Cell, stored: Description) -> Cell:
         return cell
     messages.warn(
         messages.DoubtfulComparison,
-        f"compare: the runs of {cell.label} take {paths} for the head, which is more than the last layer",
-        f"They go on as they began; to train it anew, {ANEW}",
+        f"compare: the runs of {cell.label} began in an earlier jfed, and still use {paths} for the head, which is "
+        "more than the last layer",
+        f"To train the method anew with the current default head, {ANEW}",
     )
     others = cell.with_values(dict.fromkeys(derived)).by_name() | {"is_head": paths.__contains__}
     return cell.with_values({name: _by_name.call(value.function, others) for name, value in derived.items()})

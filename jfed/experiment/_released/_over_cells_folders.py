@@ -85,7 +85,10 @@ def migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, ..
 def end(whole: report.Run, name: str, summary: _Values) -> None:
     """Ends a script with the summary of a run that an earlier release has finished."""
     if whole.writer:
-        messages.note(f"{name}: this run has finished. Its cells and plots are in {whole.folder}.")
+        messages.note(
+            f"{name}: this run has finished already, so nothing is trained. Its results and plots are in "
+            f"{whole.folder}."
+        )
     report.finish(whole, summary)
     raise Finished
 
@@ -109,8 +112,8 @@ def _migrate(whole: report.Run, name: str, options: Any, arguments: tuple[Any, .
             again.append(old)
     if again:
         messages.note(
-            f"{name}: the script cannot take over the finished cells {again}, and computes them again. Their results "
-            f"are kept in {whole.folder / _KEPT}."
+            f"{name}: the script cannot reuse the results {again} of an earlier jfed, and computes them again. The "
+            f"earlier results are kept in {whole.folder / _KEPT}."
         )
     about = {"metric": values.get("metric", "accuracy"), "last": values.get("last", 1), "seeds": options.seeds}
     report.save(whole, cells=about | {"caption": "", "cells": index})

@@ -60,7 +60,12 @@ def kept(whole: report.Run, name: str, options: Any, values: dict[str, Any]) -> 
             if whole.writer and layout.has_index:
                 layout.copy_back(options.seeds)
         except OSError as error:  # the runs are whole without their copies
-            messages.warn(messages.Notice, f"{name}({whole.folder}): the copy of a seed is incomplete ({error})")
+            messages.warn(
+                messages.Notice,
+                f"{name}({whole.folder}): the copy of a seed in the folder layout of earlier jfed versions is "
+                f"incomplete ({error}). The runs themselves are intact, so this matters only to programs that read "
+                "that layout",
+            )
 
 
 @dataclasses.dataclass(frozen=True)

@@ -67,8 +67,8 @@ def as_first_drawn(population: Any, folder: Path) -> Any:
     is_unique = all(np.array_equal(one.owner, draw.owner) for one in draws if one.former)  # with one class, all fit
     if not (is_whole and is_unique):
         raise ValueError(
-            f"{folder}: its runs began with the partition.classes of jfed 0.7, which drew other clients. To resume "
-            "them, call partition.classes(..., as_in_0_7=True)."
+            f"{folder}: its runs began with the partition.classes of jfed 0.7, which assigned the examples to clients "
+            "differently. To resume them, call partition.classes(..., as_in_0_7=True)."
         )
     _warn()
     as_given = rows[np.argsort(by_client)]
@@ -118,9 +118,9 @@ def _is_former_problem(plan: Plan, stored: Description) -> bool:
 def _warn() -> None:
     messages.warn(
         messages.DoubtfulComparison,
-        "These runs began with the partition.classes of jfed 0.7, in which many pairs of classes never meet at a "
-        "client, and they keep it",
-        "For the partition of NIID-Bench, start in a new folder",
+        "These runs began with the partition.classes of jfed 0.7, in which many pairs of classes never occur together "
+        "at a client, and they continue with that partition",
+        "To use the current partition, which follows NIID-Bench, start in a new folder",
     )
 
 

@@ -19,7 +19,10 @@ def with_stored_defaults(cell: Cell, folder: Path) -> Cell:
         return cell
     cell = dataclasses.replace(cell, has_former_defaults=True)
     if cell.private is not None or "secure_sum" in cell.system.values:
-        messages.note(f"The runs of {cell.label} keep the defaults for privacy of version 0.6. For today's, {ANEW}.")
+        messages.note(
+            f"The runs of {cell.label} began in jfed 0.6 or earlier, and keep the defaults for privacy of that "
+            f"version. To train with the current defaults, {ANEW}."
+        )
     if cell.private is None:
         return cell
     budget = cell.private.budget

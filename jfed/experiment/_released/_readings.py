@@ -26,7 +26,10 @@ def with_former_reading(options: dict[str, Any], out: Path) -> dict[str, Any]:
     if isinstance(train, Population):
         return options | {"train": as_first_drawn(train, out)}
     if files := _trained_on_all_splits(train, out):
-        messages.note(f"The held-out files of {train} stay among the training texts, as in the runs of {out}.")
+        messages.note(
+            f"The held-out files of {train} are used as training texts too, because the runs of {out} began that way "
+            "in an earlier jfed. To hold them out, start in a new folder."
+        )
         return {"data_name": _files.located(train).absolute().name} | options | {"train": _splits.as_text(files)}
     if options.get("text") is not None and options.get("characters") is None and _keeps_phrases(out):
         return options | {"characters": False}
@@ -41,16 +44,22 @@ def with_former_reading(options: dict[str, Any], out: Path) -> dict[str, Any]:
     words, left_out = (_validate.listed(options.get(name) or ()) for name in ("words", "leave_out"))
     added = [name for name in _categories(out) if name not in (*words, *left_out)]
     if added:
-        messages.note(f"The columns {added} stay categories, as in the runs of {out}.")
+        messages.note(f"The columns {added} are read as categories, because the runs of {out} read them that way.")
     return options | {"words": [*words, *added]} if added else options
 
 
 def other_readings(stored: Description, cell: Cell) -> str:
     """A sentence on the option that reads data like the cell's as an earlier release did, if there is one."""
     if isinstance(cell.workload, NextWords) and cell.workload.has_own_texts:
-        return "If the runs kept phrases without spaces as words, read the texts with characters=False."
+        return (
+            "If these runs read phrases without spaces (as in Chinese) as single words, give characters=False to read "
+            "the texts the same way."
+        )
     is_drawn_before = stored.former_classes is None and isinstance(cell.workload.clients.train, Population)
-    of_partition = "If partition.classes has drawn the clients, give it as_in_0_7=True." * is_drawn_before
+    of_partition = (
+        "If you made the clients with partition.classes, call it with as_in_0_7=True to get the partition of jfed 0.7."
+        * is_drawn_before
+    )
     return " ".join(filter(None, [_of_former_readers(cell) if stored.format <= 2 else "", of_partition]))
 
 

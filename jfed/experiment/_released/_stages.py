@@ -18,7 +18,8 @@ def with_stored_lists(cell: Cell, stored: Description) -> Cell:
         return cell
     messages.warn(
         messages.DoubtfulComparison,
-        f"compare: the runs of {cell.label} began with one value of {', '.join(sorted(names))}, and keep it",
+        f"compare: the runs of {cell.label} began with one value of {', '.join(sorted(names))} in an earlier jfed, so "
+        "they keep that value and ignore your list in `tune` or `grid`",
         "To try the list, give the method a new label, as in LABEL=METHOD",
     )
     tune, grid = ({name: x for name, x in lists.items() if name not in names} for lists in (cell.tune, cell.grid))

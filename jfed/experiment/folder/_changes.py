@@ -29,7 +29,7 @@ _OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid w
 
 _OFF_BY_DEFAULT = ("uplink", "downlink", "privacy", "secure_sum", "aggregator", "attack")
 
-ANEW = "give --retrain-changed or retrain_changed=True, which sets its runs aside"
+ANEW = "give --retrain-changed or retrain_changed=True, which sets the old runs aside"
 """How to train a method anew and lose no run."""
 
 
@@ -57,18 +57,20 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     can_continue &= cell.private is None and not any(change.partition(" was")[0] in of_noise for change in changes)
     if changes and not (accept and can_continue):
         is_of_data = any(change.startswith(("train", "test")) for change in changes)
-        accepting = "To continue its runs all the same, give --accept-changes or accept_changes=True."
+        accepting = "To continue its runs despite the change, give --accept-changes or accept_changes=True."
         sentences = [hint * is_of_data, accepting * can_continue, f"To train it anew, {ANEW}."]
         raise ValueError(
-            f"compare: {cell.label} has changed ({', '.join(changes)}). {' '.join(filter(None, sentences))}"
+            f"compare: {cell.label} has changed ({', '.join(changes)}) since the runs in this folder were trained. "
+            f"{' '.join(filter(None, sentences))}"
         )
     doubts = _revisions.since(old.revisions, new.revisions)
     doubts += [] if changes else _of_untraced(old, new)
     if doubts and not accept:
         messages.warn(
             messages.RunChanged,
-            f"compare: the runs of {cell.label} precede a change ({', '.join(doubts)})",
-            f"To continue them, give --accept-changes or accept_changes=True; to train it anew, {ANEW}",
+            f"compare: the stored runs of {cell.label} precede a change ({', '.join(doubts)}), so old and new results "
+            "may differ",
+            f"To continue these runs, give --accept-changes or accept_changes=True. To train the method anew, {ANEW}",
         )
     return changes + doubts if accept else []
 

@@ -65,7 +65,10 @@ def keep(out: Path, values: Any, files: Iterable[str] = ()) -> str | None:
     if not sources.files:
         return None
     if sum(path.stat().st_size for path in sources.files) > _MOST_BYTES:
-        messages.note(f"Your source files have more than {_MOST_BYTES >> 20} MB, so {out} keeps no copy of them.")
+        messages.note(
+            f"Your source files are larger than {_MOST_BYTES >> 20} MB, so {out} keeps no copy of them. Keep them "
+            "yourself to repeat this run later."
+        )
         return None
     base = Path(os.path.commonpath([*sources.roots, *(path.parent for path in sources.files)]))
     contents = {path.relative_to(base).as_posix(): path.read_bytes() for path in sorted(sources.files)}
@@ -103,7 +106,8 @@ def read(folder: Path) -> Kept | None:
         return Kept(folder, dict(index["named"]), list(index["files"]), list(index["roots"]), dict(index["packages"]))
     except _files.MISFIT as error:
         raise ValueError(
-            f"{folder / _INDEX} is damaged ({error}); restore it, or remove it to run your files."
+            f"{folder / _INDEX} is damaged ({error}). Restore it from a backup, or remove it to run your current "
+            "source files instead of the saved copy."
         ) from None
 
 

@@ -40,27 +40,45 @@ def read(path: str | os.PathLike, is_option: Callable[[Values, str], bool] = lam
 
     path = _files.stored(path)
     if not path.is_file():
-        raise ValueError(f"--config {path}: there is no such file; give its path from the current folder.")
+        raise ValueError(
+            f"--config {path}: there is no such file. Give its path, absolute or relative to the current folder."
+        )
     if path.stat().st_size > _MOST_BYTES:
-        raise ValueError(f"--config {path}: it has more than {_MOST_BYTES} bytes; give a file of options.")
+        raise ValueError(
+            f"--config {path}: it has more than {_MOST_BYTES} bytes, which is too large for a config file. Give a TOML "
+            "or YAML file that contains only options."
+        )
     content, is_toml = path.read_bytes(), path.suffix.lower() == ".toml"
     if not is_toml and path.suffix.lower() not in (".yaml", ".yml"):
-        raise ValueError(f"--config {path}: its name must end in .toml, .yaml or .yml.")
+        raise ValueError(
+            f"--config {path}: the name of a config file must end in .toml, .yaml or .yml. Rename the file to match "
+            "its format."
+        )
     try:
         text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
         documents = [tomllib.loads(text)] if is_toml else list(yaml.load_all(text, _loader(is_option)))
     except UnicodeDecodeError as error:
-        raise ValueError(f"--config {path}: it is no text in UTF-8 ({error.reason}); save it as that.") from None
+        raise ValueError(
+            f"--config {path}: the file is not UTF-8 text ({error.reason}). Save it with the encoding UTF-8."
+        ) from None
     except (tomllib.TOMLDecodeError, yaml.YAMLError, RecursionError) as error:
         reason = " ".join(str(error).replace('in "<unicode string>",', "in").split())
-        raise ValueError(f"--config {path}: it is no {'TOML' if is_toml else 'YAML'} ({reason}); correct it.") from None
+        raise ValueError(
+            f"--config {path}: the file is not valid {'TOML' if is_toml else 'YAML'} ({reason}). Correct its syntax."
+        ) from None
     documents = [document for document in documents if document is not None]
     if not documents or not all(isinstance(document, Mapping) for document in documents):
         example = "rounds = 100" if is_toml else "rounds: 100"
-        raise ValueError(f"--config {path}: it must hold options by name, such as {example}.")
+        raise ValueError(
+            f"--config {path}: the file is empty or is not a mapping of options. Write the options by name, such as "
+            f"{example}."
+        )
     found = [{str(name).lstrip("-").replace("-", "_"): x for name, x in one.items()} for one in documents]
     if list(map(len, found)) != list(map(len, documents)):
-        raise ValueError(f"--config {path}: an option is given twice, with a dash and with an underscore; keep one.")
+        raise ValueError(
+            f"--config {path}: an option is given twice, once spelled with a dash and once with an underscore. Remove "
+            "one of the two entries."
+        )
     return found
 
 
@@ -154,7 +172,10 @@ def _loader(is_option: Callable[[Values, str], bool]) -> Any:
             document = super().construct_document(node)
             for name in holders:
                 if name in document and not is_option(document, name.replace("-", "_")):
-                    messages.note(f"{name} is no option, and only holds anchors for the rest of the file.")
+                    messages.note(
+                        f"The entry {name} of the config file is not an option, so it is used only for the YAML "
+                        "anchors that it defines."
+                    )
                     del document[name]
             return document
 

@@ -78,7 +78,8 @@ def require_idle(plan: Plan) -> None:
         with locked_cell(plan.folder, seed, wait=False) as is_free:
             if not is_free:
                 raise ValueError(
-                    f"compare({plan.folder}): a process still trains it; stop that, or wait until it ends."
+                    f"compare({plan.folder}): another process is still training the runs in this folder. Stop that "
+                    "process, or wait until it ends."
                 )
 
 
@@ -91,7 +92,10 @@ def read_index(out: Path) -> tuple[list[Plan], dict[str, Any]]:
         about = _files.read_json(out / "cells.json")
         return list(read_plans(out, about)), about
     except _files.MISFIT as error:
-        raise ValueError(f"compare({out}): cells.json is damaged ({error}); restore or remove it.") from error
+        raise ValueError(
+            f"compare({out}): cells.json is damaged ({error}). Restore this index of the comparison's runs from a "
+            "backup, or remove it and resume the comparison."
+        ) from error
 
 
 def write_index(whole: report.Run, plans: Sequence[Plan], about: dict[str, Any]) -> None:
@@ -150,7 +154,8 @@ def read_cell(folder: Path) -> Description | None:
         )
     except _files.MISFIT as error:
         raise ValueError(
-            f"compare({folder}): config.json is damaged ({error}); restore it, or remove the folder."
+            f"compare({folder}): config.json is damaged ({error}). Restore the file from a backup, or remove this "
+            "folder to train its runs anew."
         ) from error
     _formats.check(folder / "config.json", stored.format, _formats.COMPARISON)
     return stored
@@ -166,7 +171,10 @@ def open_cell(whole: report.Run, folder: Path, stored: Description, *, single: b
     if (was_moving or not single) and seed_folder(folder, 0) == folder:
         with locked_cell(folder, 0, wait=False) as is_free:
             if not is_free:
-                raise ValueError(f"compare({folder}): a process trains it with a single seed; wait until that ends.")
+                raise ValueError(
+                    f"compare({folder}): another process is training a single seed in this folder, so more seeds "
+                    "cannot be added yet. Wait until that process ends, and try again."
+                )
             next(of_seeds(run, 2))
     return run
 

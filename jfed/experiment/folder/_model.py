@@ -46,7 +46,10 @@ def _program(cell: Cell, examples: Tree) -> str:
             traced = jax.make_jaxpr(computed)(jax.random.key(0), batch)
     except Exception:  # a method may use neither; the mistakes of one that does show where it is traced or trains
         return ""
-    with unread.reading("A resumed comparison notices changes of values and of source only"):
+    with unread.reading(
+        "When you resume the comparison, jfed will detect only changes of options and source code, so make sure "
+        "yourself that nothing else has changed"
+    ):
         return _described.checksum(digest(traced))
 
 

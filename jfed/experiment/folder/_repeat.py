@@ -237,7 +237,8 @@ def _lists(kind: str, given: Any) -> Values:
         name, _, tried = str(word).partition("=")
         if not tried.strip(","):
             raise ValueError(
-                f"compare(--{kind} {word}): write a name and its values without spaces, as in mu=0.01,0.1."
+                f"compare(--{kind} {word}): no values to try are given here. Write a name and its values without "
+                "spaces, as in mu=0.01,0.1."
             )
         earlier = found.setdefault(name.replace("-", "_"), [])
         earlier += [x for x in map(_by_name.literal, filter(None, _by_name.at_commas(tried))) if x not in earlier]
@@ -281,7 +282,10 @@ def _typed(option: Option, value: Any) -> Any:
 def _text(name: str, value: Any) -> str:
     if value is None or isinstance(value, Mapping | list):
         shown = "null" if value is None else _validate.shown(value)
-        raise ValueError(f"compare({name}: {shown}): the file gives no text here; write the value in quotation marks.")
+        raise ValueError(
+            f"compare({name}: {shown}): this option needs a string, but the config file's value is read as null, a "
+            "list or a mapping. Write the value in quotation marks."
+        )
     return str(value)
 
 
@@ -290,18 +294,26 @@ def _single(name: str, value: Any) -> Any:
         return value
     if len(value) != 1:
         words = " ".join(map(str, value))
-        reason = "it is the number of seeds" if name == "seeds" else "it is the same for all runs"
-        raise ValueError(f"compare(--{name.replace('_', '-')} {words}): {reason}; give one value.")
+        reason = (
+            "this option is the number of seeds, not a list of seeds"
+            if name == "seeds"
+            else "this option is the same for all runs, so it cannot be a list"
+        )
+        raise ValueError(f"compare(--{name.replace('_', '-')} {words}): {reason}. Give one value.")
     return value[0]
 
 
 def _values(given: Any) -> Values:
     if not isinstance(given, Mapping):
-        raise ValueError(f"compare({_validate.shown(given)}): this must be a table of values by name.")
+        raise ValueError(
+            f"compare({_validate.shown(given)}): this entry must be a mapping from option names to values. Write it as "
+            f"in {{epochs: 5}} in YAML, or {{epochs = 5}} in TOML."
+        )
     found = {name if isinstance(x, Mapping) else str(name).replace("-", "_"): _value(x) for name, x in given.items()}
     if len(found) < len(given):
         raise ValueError(
-            f"compare({list(given)}): a name is given twice, with a dash and with an underscore; keep one."
+            f"compare({list(given)}): one of these names is given twice, once spelled with a dash and once with an "
+            "underscore. Remove one of the two entries."
         )
     return found
 

@@ -32,7 +32,10 @@ def code_of(origin: Path, place: str | None, *, resumes: bool, named: Set[str]) 
     """
     kept = None if place is None else _code.read(origin / place)
     if place is not None and kept is None:
-        messages.note(f"{origin / place} is missing, so your files run, which may differ from those of that run.")
+        messages.note(
+            f"The saved copy of the code, {origin / place}, is missing. Your current files run instead, and may differ "
+            "from those of the original run."
+        )
     if kept is None or named & kept.named.keys():
         yield
         return
@@ -42,11 +45,12 @@ def code_of(origin: Path, place: str | None, *, resumes: bool, named: Set[str]) 
         return
     if changed:
         messages.note(
-            f"Your {_some(changed)} has changed, so the copy in {kept.folder} runs. To run yours, give your own "
-            "file as --config, or for a single comparison name it after --methods or --model."
+            f"Your {_some(changed)} has changed since the original run, so jfed runs the saved copy in {kept.folder}. "
+            "To run your current code, give your own config file as --config or, for a single comparison, name your "
+            "Python file after --methods or --model."
         )
     else:
-        messages.note(f"The code is that of {kept.folder}")
+        messages.note(f"jfed runs the saved copy of your code in {kept.folder}")
     with _code.running(kept):
         yield
 
@@ -61,7 +65,9 @@ def check_versions(origin: Path, copies: Iterable[Path]) -> None:
         names = [name for name in was if name in now and name != "command" and was[name] != now[name]]
         if names:
             listed = "; ".join(f"{name} was {was[name]}, is {now[name]}" for name in names)
-            messages.note(f"This machine differs from that of {origin}: {listed}.")
+            messages.note(
+                f"This machine differs from the one that trained {origin}, so the results may differ too: {listed}."
+            )
 
 
 def check_cells(origin: Path, descriptions: Iterable[Description]) -> None:
@@ -72,7 +78,11 @@ def check_cells(origin: Path, descriptions: Iterable[Description]) -> None:
         if stored is not None and stored.format == now.format:
             changes |= dict.fromkeys(_changes.of_values(stored, now))
     if changes:
-        messages.warn(messages.Notice, f"compare: this repetition differs from {origin} ({_some(list(changes))})")
+        messages.warn(
+            messages.Notice,
+            f"compare: this repetition differs from {origin} ({_some(list(changes))}), so it may not reproduce the "
+            "results of that folder",
+        )
 
 
 def compare_results(origin: Path, result: report.Comparison) -> None:
@@ -85,9 +95,11 @@ def compare_results(origin: Path, result: report.Comparison) -> None:
         seeds = min(len(was), len(now))
         if not np.allclose(was[:seeds], now[:seeds], rtol=1e-6, atol=0, equal_nan=True):
             name = ", ".join(filter(None, key_of(cell)))
-            differing.append(f"{name}: {was[:seeds].mean():.6g} there, {now[:seeds].mean():.6g} here")
+            differing.append(f"{name}: {was[:seeds].mean():.6g} originally, {now[:seeds].mean():.6g} now")
     if differing:
-        messages.note(f"The {result.metric} differs from that of {origin}: {_some(differing, '; ')}.")
+        messages.note(
+            f"The {result.metric} differs from that of the original runs in {origin} ({_some(differing, '; ')})."
+        )
     elif shared:
         messages.note(f"The {result.metric} of each run equals that of {origin}.")
 

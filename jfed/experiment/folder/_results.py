@@ -34,7 +34,10 @@ def conclude(result: report.Comparison | None, look: Look) -> dict[str, Any] | N
         return None
     if not result.finished:
         command = f"jfed compare --resume --out {result.folder}"
-        print(f"\n{result}\n\nThe job that ends last writes tables and figure; or run: {command}")
+        print(
+            f"\n{result}\n\nSome runs are not finished. The job that ends last writes the tables and the figure. To "
+            f"finish the comparison yourself, run: {command}"
+        )
         return None
     with _folder.locked(result.folder, "+files"), _stopwatch.doing("saving"), _figures.kept():
         return look._asdict() | {"figures": _write(result, look)}

@@ -42,7 +42,7 @@ def move(out: Path, folders: Mapping[tuple[str, str], Path]) -> None:
     for plan in plans:
         _files.move_folder(plan.folder, target / plan.folder.name)
     methods = ", ".join(dict.fromkeys(plan.method for plan in plans))
-    messages.note(f"{methods} changed, and will train anew. The earlier runs are in {target}")
+    messages.note(f"{methods} changed, and will be trained anew. The earlier runs have been moved to {target}")
 
 
 def _keep_config(out: Path, target: Path, labels: set[str]) -> None:

@@ -40,7 +40,11 @@ def copied(run: report.Run, whole: report.Run) -> Iterator[dict[str, Any] | None
         try:
             (_copy_in_bucket if _files.in_bucket(run.folder) else _copy)(run, copy.folder)
         except OSError as error:  # the run is whole without its copy
-            messages.warn(messages.Notice, f"over_seeds({copy.folder}): the copy of the seed is incomplete ({error})")
+            messages.warn(
+                messages.Notice,
+                f"over_seeds({copy.folder}): the copy of the seed in this folder is incomplete ({error}). The run "
+                f"itself is intact, so read its files from {run.folder}",
+            )
 
 
 def _remove_outdated(run: report.Run, copy: Path) -> None:

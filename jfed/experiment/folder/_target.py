@@ -35,13 +35,20 @@ def target(options: Values, job: Any, *, retrains: bool) -> Target:
         folder = out.folder if isinstance(out, report.Run) else None if out is None else _files.stored(out)
         out = Target(folder, resumes=isinstance(out, report.Run))
     if options["resume"] and out.folder is None:
-        raise ValueError("compare(resume=True, out=None): there is nothing to resume; give the folder as `out`.")
+        raise ValueError(
+            "compare(resume=True, out=None): there is nothing to resume, because no folder is given. Give the folder "
+            "of the earlier comparison as `out`."
+        )
     if retrains and out.folder is None:
-        raise ValueError("compare(retrain_changed=True): it continues a comparison; give its folder as `out`.")
+        raise ValueError(
+            "compare(retrain_changed=True): this option continues an earlier comparison, but no folder is given. Give "
+            "the folder of that comparison as `out`."
+        )
     if job is not None and out.folder is None:
         raise ValueError(
-            f"compare(job={job}): a job trains a part of a comparison; give the folder that all jobs share as `out`, "
-            "or give `seeds`, their number, to train them all."
+            f"compare(job={job}): a job trains only some runs of a comparison, so all jobs need a shared folder. Give "
+            "that folder as `out`. To train all runs in this call instead, leave out `job` and `seed`, and give the "
+            "number of `seeds`."
         )
     resumes = bool(out.resumes or options["resume"] or retrains or job is not None)
     return out._replace(resumes=resumes, job=job, reuses=(*out.reuses, *_reused(options.get("reuse"))))
@@ -52,5 +59,8 @@ def _reused(given: Any) -> list[Path]:
     folders = [_files.stored(str(one)).absolute() for one in listed]
     for folder in folders:
         if not (folder / "cells.json").exists() and not any(folder.glob("*/cells.json")):
-            raise ValueError(f"compare(reuse={folder}): it holds no comparison. Give the `out` of an earlier one.")
+            raise ValueError(
+                f"compare(reuse={folder}): this folder holds no comparison to reuse. Give the `out` folder of an "
+                "earlier comparison."
+            )
     return folders

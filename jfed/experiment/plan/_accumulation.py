@@ -28,9 +28,20 @@ def in_own_terms(design: Design) -> Design:
     is_elsewhere = any(level.keys() & {NAME, "batch_size", "accumulate"} for level in (*others, *lists))
     if is_elsewhere or size is None or shared.get("accumulate") is not None:
         raise ValueError(
-            f"compare({NAME}=...): it multiplies one batch_size that all methods share. Give that, or else the whole "
-            "batch as batch_size and its microbatches as accumulate."
+            f"compare({NAME}=...): it multiplies one batch_size, which all methods must share, and it cannot be "
+            "combined with `accumulate`. Give one shared batch_size, or instead give the whole batch as batch_size and "
+            "the number of microbatches as accumulate."
         )
-    _validate.at_least_one("compare", NAME, steps, "it counts the batches of a step")
-    _validate.at_least_one("compare", "batch_size", size, "it counts the examples of a microbatch here")
+    _validate.at_least_one(
+        "compare",
+        NAME,
+        steps,
+        "it is the number of microbatches whose gradients are accumulated in one step",
+    )
+    _validate.at_least_one(
+        "compare",
+        "batch_size",
+        size,
+        "beside gradient_accumulation_steps, it is the number of examples in a microbatch",
+    )
     return design._replace(shared=shared | {"batch_size": size * steps, "accumulate": steps}, as_written=design.shared)

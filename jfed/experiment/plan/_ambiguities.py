@@ -16,13 +16,17 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
     _check_epsilon(cell, shared)
     _inheriting.warn(cell)
     if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
-        messages.note(f"{cell.label} wraps {cell.declared.name}, and takes its declaration.")
+        messages.note(
+            f"{cell.label} wraps {cell.declared.name}, so it inherits that method's declaration (its default "
+            "hyperparameters, and how it is trained and tested)."
+        )
     restarts = "learning_rate" in _by_name.takes(cell.work) and not cell.workload.keeps_optimizer
     if callable(cell.values["learning_rate"]) and restarts:
         messages.warn(
             messages.DoubtfulComparison,
             "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",
-            "For a rate that falls over the rounds, give a number and decay=lambda round: factor",
+            "For a learning rate that falls over the rounds, give a number as learning_rate, and a factor such as "
+            "decay=0.998 or a function of the round as `decay`",
         )
 
 
@@ -30,7 +34,10 @@ def _note_long_warmup(cell: Cell) -> None:
     """It is no mistake in a short trial, but a method may also never reach its rate by accident."""
     warmup, steps = cell.values.get("warmup"), cell.values.get("local_steps")
     if "warmup" in cell.recipe and isinstance(warmup, int | float) and steps and warmup > cell.rounds * steps:
-        messages.note(f"The warmup of {warmup:g} is longer than the run of {cell.label}: {cell.rounds * steps} steps.")
+        messages.note(
+            f"The warmup of {warmup:g} steps is longer than the run of {cell.label}, which has {cell.rounds * steps} "
+            "steps, so the full learning rate is never reached. If you did not intend this, lower `warmup`."
+        )
 
 
 def _check_server(cell: Cell) -> None:
@@ -41,8 +48,10 @@ def _check_server(cell: Cell) -> None:
         if name in _by_name.takes(cell.method) and name in {**cell.values, **cell.tune, **cell.grid}:
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare: {cell.label} gets the clients' {name} in place of its own default",
-                f"In declare.method, give at_server=({name!r},) if it is the server's, or at_server=() if it is not",
+                f"compare: {cell.label} gets the clients' {name} in its argument of that name, in place of the "
+                "argument's own default",
+                f"In declare.method, give at_server=({name!r},) if the argument belongs to the server, or at_server=() "
+                "if it belongs to the clients",
             )
 
 
@@ -53,6 +62,8 @@ def _check_epsilon(cell: Cell, shared: Mapping[str, Any]) -> None:
     if takes_it and _by_name.is_of_jfed(method) and method is not _dp_fedavg.dp_fedavg:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, which gives no privacy",
-            f"Give it to one method, as in {method.__name__}:epsilon=0.001 or dp_fedavg:epsilon=8",
+            f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, a hyperparameter that gets "
+            "this value and gives no differential privacy",
+            f"Give epsilon only to the method that you mean, as in {method.__name__}:epsilon=0.001 or "
+            "dp_fedavg:epsilon=8",
         )

@@ -60,7 +60,10 @@ def cells(design: Design, workloads: Workloads, *, samples_peers: bool = False) 
             _check_fair(cell, shared | of_settings[setting])
             all_cells.append(cell)
     if not all_cells:
-        raise ValueError("compare(methods): each is left out of every setting; give values for one at least.")
+        raise ValueError(
+            "compare(methods): each method is left out of every setting by a None in its own `settings`, so nothing "
+            "would run. Remove the None for at least one method and setting."
+        )
     has_cohort = any(level.get("cohort") is not None for level in (shared, *of_settings.values()))
     if has_cohort and not samples_peers and not any("cohort" in cell.reads for cell in all_cells):
         return cells(design, workloads, samples_peers=True)
@@ -224,10 +227,12 @@ def _check_warmup(cell: Cell) -> None:
     for warmup in {**cell.tune, **cell.grid}.get("warmup", [cell.values.get("warmup")]):
         if isinstance(warmup, numbers.Real) and float(warmup) >= 1:
             counts_epochs = "epochs" in _by_name.takes(cell.declared.check)
-            fix = "a share of the run, as warmup=0.05" + ("" if counts_epochs else ", or local_steps")
+            fix = "a share of the run, such as warmup=0.05" + (
+                "" if counts_epochs else ", or local_steps to train a fixed number of steps"
+            )
             raise ValueError(
-                f"compare(warmup={warmup}): it counts steps, but {cell.label} trains by epochs, whose steps depend on "
-                f"a client's size. Give {fix}."
+                f"compare(warmup={warmup}): a warmup of 1 or more is a number of steps, but {cell.label} trains by "
+                f"epochs, whose steps depend on a client's size. Give {fix}."
             )
 
 
@@ -238,25 +243,35 @@ def _check_method(label: str, routed: Routed, resolved: Mapping[str, Resolved]) 
     is_private = _by_name.rests_on(_by_name.declaration(method), _dp_fedavg.dp_fedavg)
     if is_private and (odd := lists & {"epsilon", "delta"} - routed.values.keys()):
         raise ValueError(
-            f"compare({min(odd)}): a budget is not tuned, since more is always better. Give its values as `settings`."
+            f"compare({min(odd)}): a privacy budget cannot be tuned, since the largest one would always win. To "
+            "compare several values, give them as `settings`."
         )
     for name in ("work", "sampler"):
         if name in resolved and resolved[name].value is None:
-            raise ValueError(f"compare({name}=None): {label} needs a value. Give a function, or leave {name} out.")
+            raise ValueError(
+                f"compare({name}=None): {label} needs a value for `{name}`. Give a function, or leave {name} out to "
+                "use the default."
+            )
     staging = [
         name for name, x in _for_workload(routed, resolved, "given", "protocol", "declared").items() if x is not None
     ]
     has_stages, has_own = bool({"tasks", "forget"} & {*staging}), "stages" in {*resolved, *lists}
     if "stages" in _by_name.required(method) and not (has_stages or has_own):
         raise ValueError(
-            f"compare: {_by_name.name_of(method)} needs stages. Give tasks=5 for continual learning, or forget=0 for "
-            "unlearning."
+            f"compare: {_by_name.name_of(method)} needs stages of training, but this comparison has none. Give tasks=5 "
+            "for continual learning on 5 tasks, or forget=0 to unlearn client 0."
         )
     if has_stages and has_own and "stages" in _by_name.takes(method):
-        raise ValueError(f"compare(stages=...): {label} gets the stages of `tasks` or `forget`. Leave one of them out.")
+        raise ValueError(
+            f"compare(stages=...): {label} gets the stages of `tasks` or `forget` automatically, so your `stages` "
+            "conflicts with them. Leave out either `stages`, or `tasks` and `forget`."
+        )
     usual = _by_name.declaration(method).usual
     if lost := [name for name in usual if resolved[name].receiver == "unused" and resolved[name].value is not None]:
-        messages.note(f"{label} trains without its usual {', '.join(sorted(lost))}.")
+        messages.note(
+            f"{label} trains without its usual {', '.join(sorted(lost))}, because the local training in this "
+            "comparison does not use that default of the method."
+        )
 
 
 def _weighs_clients(declared: declare.Method) -> bool:
@@ -275,9 +290,15 @@ def _clock(values: Values) -> Callable | None:
     """The duration that `clock` names."""
     clock = values.get("clock")
     if clock is not None and "duration" in values:
-        raise ValueError("compare(clock=..., duration=...): the clock is the duration of all methods. Leave one out.")
+        raise ValueError(
+            "compare(clock=..., duration=...): both options set the simulated duration of a client's round. Give "
+            "`clock`, which applies to all methods, or `duration`, but not both."
+        )
     if not (clock is None or isinstance(clock, str) or callable(clock)):
-        raise ValueError(f"compare(clock={clock!r}): this is no duration. Give a name such as 'exponential:1'.")
+        raise ValueError(
+            f"compare(clock={clock!r}): the clock must be a name or a function that gives the duration of a client's "
+            "round. Give a name such as 'exponential:1' (`jfed list clocks` shows all)."
+        )
     return registry.made("clock", clock, {}) if isinstance(clock, str) else clock
 
 
@@ -315,13 +336,24 @@ def _with_stage_ends(cell: Cell) -> Cell:
     stages = cell.workload.stages
     if stages is None:
         return cell
-    _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
+    _validate.at_least_one(
+        "compare",
+        "every",
+        cell.every,
+        "it is the number of rounds between evaluations, so leave it out to evaluate about twenty times",
+    )
     every = max(n for n in range(1, cell.every + 1) if math.gcd(*stages.rounds) % n == 0)
     if every != cell.every and "every" in cell.given:
-        raise ValueError(f"compare(every={cell.every}): it must divide the rounds of each stage. Give every={every}.")
+        raise ValueError(
+            f"compare(every={cell.every}): each stage must end with an evaluation, so `every` must divide the rounds "
+            f"of each stage. Give every={every}."
+        )
     if cell.stop or cell.patience is not None:
         option = "stop=True" if cell.stop else f"patience={cell.patience}"
-        raise ValueError(f"compare({option}): a run must pass through all its stages. Leave it out.")
+        raise ValueError(
+            f"compare({option}): a run with `tasks` or `forget` must pass through all its stages, so it cannot stop "
+            f"early. Leave out {option}."
+        )
     return dataclasses.replace(cell, every=every)
 
 
@@ -332,8 +364,9 @@ def _check_fair(cell: Cell, shared: Values) -> None:
     for_all = {name for name in names(for_all=True) if shared.get(name) is not None} - cell.workload.optional
     if left_out := for_all - cell.tunable - getattr(cell.method, "keywords", {}).keys():
         raise ValueError(
-            f"compare({min(left_out)}=...): {cell.label} does not take it, and others would; let it pass **options on "
-            "to algorithms.federated, give the value to single methods, or leave it out."
+            f"compare({min(left_out)}=...): {cell.label} does not take it, and others would, so the comparison would "
+            "be unfair. Give this option to single methods only, or leave it out. A method of your own can pass "
+            "**options on to algorithms.federated."
         )
 
 
@@ -342,6 +375,8 @@ def _note_ignored(shared: Values, all_cells: Sequence[Cell]) -> None:
     for kind in _LISTS:
         for name in shared[kind]:
             if not any(name in cell.tune or name in cell.grid for cell in all_cells):
-                messages.note(f"{kind}[{name!r}] is ignored, since each method or setting has its value")
+                messages.note(f"{kind}[{name!r}] is ignored, since every method or setting already sets its own {name}")
             elif shared.get(name) is not None:
-                messages.note(f"{name}={shared[name]} is ignored where {kind}[{name!r}] applies")
+                messages.note(
+                    f"{name}={shared[name]} is ignored for the methods that try the values of {kind}[{name!r}]"
+                )

@@ -64,7 +64,7 @@ def _parts_of(text: str) -> list[str]:
 def _link(name: str, text: str, made: Any) -> optax.GradientTransformation | str:
     if not isinstance(made, str) and not (hasattr(made, "init") and hasattr(made, "update")):
         raise ValueError(
-            f"compare({name}={text!r}): it returns a {type(made).__name__}, not a compressor. Return an optax "
-            "transform, such as compress.operator(name, encode)."
+            f"compare({name}={text!r}): it returns a {type(made).__name__}, not a compressor. Make the function return "
+            "an optax transform, such as compress.operator(name, encode)."
         )
     return made

@@ -40,7 +40,7 @@ class Design(NamedTuple):
         own = dict(self.methods[label])
         by_setting = own.pop("settings", {})
         if odd := by_setting.keys() - self.settings.keys():
-            cure = f"name one of the settings {list(self.settings)}"
+            cure = f"the comparison has no setting with this label, so name one of the settings {list(self.settings)}"
             raise ValueError(f"compare({label}'s settings[{min(odd)!r}]): {cure}.")
         in_setting = by_setting.get(setting, {})
         return None if in_setting is None else (own, in_setting)
@@ -65,7 +65,10 @@ def merged_lists(*levels: Values) -> Values:
     for level in levels:
         named = [name for kind in merged for name in level.get(kind, {})]
         if twice := {name for name in named if named.count(name) > 1}:
-            raise ValueError(f"compare(tune[{min(twice)!r}]): it is in `grid` too; leave out one of them.")
+            raise ValueError(
+                f"compare(tune[{min(twice)!r}]): this hyperparameter is in `grid` too. List its values either in "
+                "`tune` or in `grid`, not in both."
+            )
         for kind, lists in merged.items():
             own = checked_lists(kind, level.get(kind, {}))
             merged[kind] = {name: x for name, x in lists.items() if name not in (*level, *named)} | own
@@ -83,7 +86,10 @@ def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
         ]
     labels = [label for label, _, _ in named]
     if not named or len(set(labels)) < len(labels):
-        raise ValueError(f"compare(methods={labels}): each needs its own label; give a dict by label.")
+        raise ValueError(
+            f"compare(methods={labels}): there must be at least one method, and each needs its own label. Give a dict "
+            f"from labels to methods, as in {{'small': 'fedprox:mu=0.01', 'large': 'fedprox:mu=1'}}."
+        )
     return named
 
 
@@ -92,7 +98,10 @@ def labelled_settings(settings: Mapping[str, Any] | None) -> dict[str, Values]:
     if not settings:
         return {"": {}}
     if "method" in settings or any(isinstance(one, Mapping) and "method" in one for one in settings.values()):
-        raise ValueError("compare(settings): every method runs in every setting; list them in `methods`.")
+        raise ValueError(
+            "compare(settings): a setting cannot choose the method, because every method runs in every setting. To "
+            "compare several methods, list them in `methods`."
+        )
     labelled = {str(label): dict(one) for label, one in settings.items() if isinstance(one, Mapping)}
     lists = {name: one for name, one in settings.items() if not isinstance(one, Mapping)}
     if not lists:
@@ -115,16 +124,24 @@ def _in_label(name: str, value: Any) -> str:
 def checked_lists(where: str, lists: Any) -> dict[str, list[Any]]:
     """The lists of `settings`, `tune` or `grid` by name, each with numbers or names in a fixed order."""
     if not isinstance(lists, Mapping):
-        raise ValueError(f"compare({where}={_validate.shown(lists)}): give lists by name, as in {{'epochs': [1, 5]}}.")
+        raise ValueError(
+            f"compare({where}={_validate.shown(lists)}): it must be a dict from option names to lists of values. Write "
+            f"it as in {{'epochs': [1, 5]}}."
+        )
     for name, tried in lists.items():
         if isinstance(tried, str | Mapping) or not hasattr(tried, "__len__") or not len(tried):
-            own = f"; those of one method stand with it, as in {{'method': ..., {where!r}: ...}}"
-            cure = "give a list of values to try" + own * (isinstance(tried, Mapping) and where != "settings")
+            own = (
+                ". To try values for one method only, put them in that method's entry, as in "
+                f"{{'method': ..., {where!r}: ...}}"
+            )
+            cure = "this is not a list with at least one value, so give a list of values to try" + own * (
+                isinstance(tried, Mapping) and where != "settings"
+            )
             raise ValueError(f"compare({where}[{name!r}]={_validate.shown(tried)}): {cure}.")
         if not all(x is None or isinstance(x, str | int | float | np.number) for x in tried):
             raise ValueError(
-                f"compare({where}[{name!r}]): a list takes numbers and names, and no objects; give each a label, as in "
-                f"settings={{'label': {{{name!r}: ...}}}}."
+                f"compare({where}[{name!r}]): a list takes numbers and names only, not Python objects. To compare "
+                f"objects, give each a labelled setting, as in settings={{'label': {{{name!r}: ...}}}}."
             )
     return {name: _in_order(tried) for name, tried in lists.items()}
 

@@ -36,7 +36,10 @@ def completed(routed: _routing.Routed, values: Values) -> Values:
     if cohorts is None or _by_name.declaration(method).clients != "sampled":
         return replaced
     if "sampler" in routed.values:
-        raise ValueError("compare(cohorts=..., sampler=...): both say who takes part. Leave out one of them.")
+        raise ValueError(
+            "compare(cohorts=..., sampler=...): both say who takes part in each round, so they conflict. Leave out one "
+            "of them."
+        )
     table = _table_of_cohorts(_read("cohorts", cohorts))
     return replaced | {"cohorts": table, "sampler": given_cohorts, "cohort": table.shape[1]}
 
@@ -47,7 +50,10 @@ def _read(name: str, value: Any) -> Any:
     try:
         return _files.read_json(_files.stored(value))
     except OSError as error:
-        raise ValueError(f"compare({name}={value}): {error.strerror}. Give a JSON file of the rounds.") from None
+        raise ValueError(
+            f"compare({name}={value}): the file cannot be read ({error.strerror}). Give a JSON file with the {name} of "
+            "each round."
+        ) from None
 
 
 def _table_of_cohorts(cohorts: Any) -> np.ndarray:
@@ -59,8 +65,8 @@ def _table_of_cohorts(cohorts: Any) -> np.ndarray:
     filled = [row for row in rows if row.size]
     if not filled or any(row.ndim != 1 or row.dtype.kind not in "iu" for row in filled):
         raise ValueError(
-            f"compare(cohorts={_validate.shown(cohorts)}): give the numbers of the clients of each round, as in "
-            "[[0, 2], [1, 2]]. The size of a random cohort is `cohort`."
+            f"compare(cohorts={_validate.shown(cohorts)}): it must list the client ids of each round, as in [[0, 2], "
+            "[1, 2]]. The option for the number of randomly sampled clients is `cohort`."
         )
     table = np.full((len(rows), max(map(len, rows))), -1, np.int32)
     for round, row in enumerate(rows):
@@ -81,19 +87,25 @@ def check(cell: "Cell") -> None:
     if idle := int(np.sum((sizes > 0) & (steps == 0))):
         warn(
             DoubtfulComparison,
-            f"compare(drop_last=True): {idle} of {len(sizes)} clients have less than a batch, so they take no step",
-            "Take a smaller batch_size, or leave drop_last out",
+            f"compare(drop_last=True): {idle} of {len(sizes)} clients have less than a batch of examples, so they "
+            "never train",
+            "Use a smaller batch_size, or leave drop_last out",
         )
     if "batches" not in cell.recipe:
         return
     holds_out = (cell.tune or cell.clients.validate) and isinstance(cell.clients.validation, float)
     if holds_out or not cell.clients.are_fixed:
         raise ValueError(
-            "compare(batches=...): they number the examples of each client, which are drawn here. Give the clients "
-            "of that run, and examples in place of a share for `test` and `validation`."
+            "compare(batches=...): the batches index each client's examples, but this comparison splits the examples "
+            "at random. Give the clients of that run from which the batches come, and give examples in place of a "
+            "share for `test` and `validation`."
         )
     if not has_cohorts and ("sampler" in cell.given or cell.values["cohort"] not in (None, len(sizes))):
-        raise ValueError("compare(batches=...): they are those of certain clients. Give cohorts too, or cohort=None.")
+        raise ValueError(
+            "compare(batches=...): the batches belong to particular clients, but this comparison samples its own "
+            "clients in each round. Give cohorts too, with the clients of each round, or give cohort=None to train all "
+            "clients."
+        )
     for round in range(cell.rounds):
         for client in cell.values["cohorts"][round] if has_cohorts else range(len(sizes)):
             if client >= 0:
@@ -102,10 +114,14 @@ def check(cell: "Cell") -> None:
 
 def _check_cohorts(cohorts: np.ndarray, rounds: int, num_clients: int) -> None:
     if len(cohorts) < rounds:
-        raise ValueError(f"compare(rounds={rounds}): `cohorts` has only {len(cohorts)}. Give rounds={len(cohorts)}.")
+        raise ValueError(
+            f"compare(rounds={rounds}): `cohorts` lists the clients of only {len(cohorts)} rounds. Give "
+            f"rounds={len(cohorts)}, or add rounds to `cohorts`."
+        )
     if cohorts.max() >= num_clients:
         raise ValueError(
-            f"compare(cohorts=...): it names client {cohorts.max()}, and there are {num_clients}. Count them from 0."
+            f"compare(cohorts=...): it names client {cohorts.max()}, but there are only {num_clients} clients. Number "
+            f"the clients from 0 to {num_clients - 1}."
         )
 
 
@@ -114,8 +130,12 @@ def _check_batches(table: np.ndarray, round: int, client: int, size: int, steps:
     where, count = f"compare(batches=...): in round {round + 1}, client {client}", int(np.sum(own[:, 0] >= 0))
     if count != steps:
         raise ValueError(
-            f"{where} has {count} batches, and takes {steps} steps on its {size} examples. Give the batch_size, epochs "
-            "or local_steps, and drop_last of the run that they are from."
+            f"{where} has {count} batches, and takes {steps} steps on its {size} examples, but each step needs exactly "
+            "one batch. Give the batch_size, epochs or local_steps, and drop_last of the run that the batches come "
+            "from."
         )
     if own.max() >= max(size, 1):
-        raise ValueError(f"{where} reads example {own.max()} of its {size}. Count each client's examples from 0.")
+        raise ValueError(
+            f"{where} reads example {own.max()} of its {size} examples, which is out of range. Number each client's "
+            "examples from 0."
+        )

@@ -67,7 +67,10 @@ def _needed(design: Design, workloads: Workloads, place: tuple[str, str], option
         else:
             return chosen
     if failures[-1] != failures[0]:
-        messages.note(f"With an object for {', '.join(options)}, {place[0]} fails too: {failures[-1]}")
+        messages.note(
+            f"{place[0]} cannot be built with {', '.join(options)} as text, so jfed also tried passing the object that "
+            f"the text names. That failed too: {failures[-1]}"
+        )
     return frozenset()
 
 

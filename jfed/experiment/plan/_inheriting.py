@@ -118,14 +118,18 @@ def _check_hidden(cell: Cell, algorithm: Algorithm) -> None:
     """Warns if an algorithm that is made by hand is trained or tested otherwise than the method inside it."""
     for inner in _undeclared.hidden_in(algorithm):
         if inner.in_python:
-            raise ValueError(f"compare: {cell.label} hides {inner.name}, whose round is Python. {_undeclared.FIX}.")
+            raise ValueError(
+                f"compare: jfed cannot compile {cell.label}, because this hand-built Algorithm hides {inner.name}, "
+                f"whose round is Python. {_undeclared.FIX}."
+            )
         declared = _inherited(cell, (*_declaration.of(algorithm).calls, *inner.calls))
         has_other_test = cell.evaluate is None and _kinds(declared, algorithm) != _kinds(cell.declared, algorithm)
         notes_training = dataclasses.replace(cell, declared=declared)._notes_training(inner, algorithm)
         if has_other_test or notes_training or _of_training(declared) != _of_training(cell.declared):
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare: {cell.label} hides {inner.name}, so it is not trained and tested as that method is",
+                f"compare: {cell.label} hides {inner.name} inside a hand-built Algorithm, so it is not trained and "
+                f"tested as {inner.name} would be",
                 _undeclared.FIX,
             )
 
@@ -139,8 +143,8 @@ def _warn_of_other_methods(cell: Cell) -> None:
             messages.warn(
                 messages.DoubtfulComparison,
                 f"compare: with {tried}, {cell.label} returns a method that is trained or tested otherwise than with "
-                "its first values",
-                "Give these values as `settings`",
+                "the first values in `tune` or `grid`, but jfed treats all values like the first",
+                "To compare these values, give them as `settings` instead",
             )
 
 

@@ -24,7 +24,10 @@ def added(design: Design, cells: Sequence[Cell]) -> Design | None:
         return None
     if not any(map(_tests_personal_models, cells)):
         if is_needed:
-            messages.note(f"The table has no row {_LABEL}, since the clients have no test examples of their own.")
+            messages.note(
+                f"The table has no row for the baseline {_LABEL}, since the clients have no test examples of their own "
+                "on which to test it."
+            )
         return None
     own: dict = dict.fromkeys(_shared(design, (*names(for_all=True), "downlink")) if is_needed else ())
     if left_out := {cell.setting: None for cell in cells if not cell.clients.have_own_tests}:

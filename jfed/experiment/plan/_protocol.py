@@ -47,7 +47,10 @@ def followed(offer: Offer, label: str, values: Values, withheld: Set[str]) -> Fo
     set_otherwise = {name: x for name, x in {**usual, **_chosen(values, withheld)}.items() if name in wanted}
     set_otherwise |= offer.of_data
     if unusable := sorted(_unusable(values, usual) & wanted.keys() - set_otherwise.keys()):
-        messages.note(f"{label} trains without the protocol's {', '.join(unusable)}")
+        messages.note(
+            f"Some options of the protocol do not apply to this method or model, so {label} trains without the "
+            f"protocol's {', '.join(unusable)}"
+        )
         set_otherwise |= dict.fromkeys(unusable)
 
     added = {name: x for name, x in wanted.items() if name not in set_otherwise}
@@ -62,8 +65,9 @@ def followed(offer: Offer, label: str, values: Values, withheld: Set[str]) -> Fo
     if protocol.local_models and "keep_optimizer" in replaced:
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: without keep_optimizer, {label} is not tested with local models, as {protocol.name} asks",
-            "Compare its global model with the global_accuracy of other rows",
+            f"compare: without keep_optimizer, {label} is not tested with local models, although the protocol "
+            f"{protocol.name} asks for that",
+            "Its row shows the global model, so compare it with the column global_accuracy of the other methods",
         )
     symmetric_pixels = protocol.symmetric_pixels and "standardise" in added
     return Followed(protocol, added, tuple(dict.fromkeys(replaced + offer.departures)), symmetric_pixels)

@@ -78,7 +78,7 @@ def sgd(
     links = []
     if clip is not None:
         _check_number("clip", clip)
-        _validate.positive("compare", "clip", clip, "10 is usual, and None does not clip")
+        _validate.positive("compare", "clip", clip, "10 is a usual gradient norm, and None turns clipping off")
         links.append(regularisers.clip_gradient(clip))
     if weight_decay is not None:
         _check_number("weight_decay", weight_decay)
@@ -97,7 +97,10 @@ def sgd(
     elif decay is not None:
         _check_number("decay", decay)
         if _validate.is_concrete(decay) and not 0 < decay <= 1:
-            raise ValueError(f"compare(decay={decay}): it must lie in (0, 1]; 0.998 is usual, and 1 keeps the rate.")
+            raise ValueError(
+                f"compare(decay={decay}): it must lie in (0, 1], since it multiplies the learning rate after each "
+                "round. A usual value is 0.998, and 1 keeps the learning rate constant."
+            )
         links.append(local.scale_by_round(lambda rounds: jnp.asarray(decay, float) ** rounds))
     work = local.sgd(
         accumulating(loss, accumulate),
@@ -120,7 +123,9 @@ def accumulating(loss: Callable, accumulate: int | None) -> Callable:
     """The loss for the option `accumulate`."""
     if accumulate is None:
         return loss
-    _validate.at_least_one("compare", "accumulate", accumulate, "it counts the microbatches of a batch")
+    _validate.at_least_one(
+        "compare", "accumulate", accumulate, "it is the number of microbatches into which each batch is split"
+    )
     return _accumulation.in_microbatches(loss, accumulate)
 
 
@@ -131,19 +136,24 @@ def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformatio
     if twice := named.keys() & {*supplied, "b1"} - (_by_name.takes(function) & {"b1"}):
         option = min(twice).replace("b1", "momentum")
         raise ValueError(
-            f"compare(optimizer={given!r}): tables would not show its {min(twice)}. Give the option {option}."
+            f"compare(optimizer={given!r}): {min(twice)} cannot be set inside the optimizer's name, because tables "
+            f"would not show it. Give the option {option} separately instead."
         )
     supplied = {name: x for name, x in supplied.items() if x is not None}
     made = registry.made("optimizer", given, supplied) if callable(function) else given
     if not isinstance(made, optax.GradientTransformation):
         raise ValueError(
-            f"compare(optimizer={_validate.shown(given)}): this makes no optax optimizer. Name one such as adamw, or "
-            "write a function of learning_rate that returns one."
+            f"compare(optimizer={_validate.shown(given)}): this does not give an optax optimizer. Give a name such as "
+            "adamw, or a function that takes learning_rate and returns an optax optimizer."
         )
     is_coupled = function in (_optimizers.sgd, _optimizers.adam)
     optional = {"hidden", "stacked_vectors", *["weight_decay"] * is_coupled}
     if unused := supplied.keys() - optional - _by_name.takes(function):
-        raise ValueError(f"compare(optimizer=...): it would ignore {min(unused)}. Give it an argument of that name.")
+        raise ValueError(
+            f"compare(optimizer=...): this optimizer would ignore {min(unused)}, because it has no argument of that "
+            f"name. Give a function that takes {min(unused)} and returns the optimizer, or leave that option out if it "
+            "is optional."
+        )
     decays = is_coupled and "weight_decay" in supplied
     return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]
 
@@ -170,16 +180,19 @@ def _schedule(warmup: Any, decay: Any, steps: int) -> Callable[[Any], Any]:
     """The factor of the learning rate after some of so many steps, as in optax and transformers."""
     warmup = 0 if warmup is None else warmup
     _check_number("warmup", warmup)
-    _validate.at_least_zero("compare", "warmup", warmup, "give steps, or a share such as 0.05")
+    _validate.at_least_zero("compare", "warmup", warmup, "give a number of steps, or a share of the run such as 0.05")
     rising, falling = jnp.where(warmup < 1, warmup * steps, warmup), registry.with_arguments("lr_schedule", decay)
     if not (falling is None or callable(falling)):
-        raise ValueError(f"compare(lr_schedule={_validate.shown(decay)}): give a name such as cosine, or a function.")
+        raise ValueError(
+            f"compare(lr_schedule={_validate.shown(decay)}): it must be a name or a function. Give a name such as "
+            "cosine, or a function from the progress of the run (0 to 1) to a factor of the learning rate."
+        )
     with jax.ensure_compile_time_eval():
         first = 1.0 if falling is None else float(falling(jnp.zeros(())))
     if abs(first - 1) > 1e-3:
         raise ValueError(
-            f"compare(lr_schedule=...): it maps the progress of the run to a factor, and must begin at 1, not "
-            f"{first:g}. Give a schedule of optax as the learning_rate."
+            "compare(lr_schedule=...): this function maps the progress of the run to a factor of the learning rate, "
+            f"so it must begin at 1, not {first:g}. To use a schedule of optax, give it as learning_rate instead."
         )
 
     def factor(done: Any) -> Any:
@@ -212,7 +225,10 @@ def _with_steps(work: Any, steps: int) -> ClientWork:
 
 def _check_number(name: str, value: Any) -> None:
     if isinstance(value, str | bool) or callable(value):
-        raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; None leaves it out.")
+        raise ValueError(
+            f"compare({name}={_validate.shown(value)}): it must be a number. Give a number, or None to train without "
+            f"{name}."
+        )
 
 
 def makes_work(values: Values) -> bool:

@@ -59,7 +59,10 @@ def routed(design: Design, shared: Values, label: str, setting: str) -> Routed |
     arguments = _arguments([values])
     if "problem" in own:
         if any(options.get("problem") is not None for options in shared_options(design).values()):
-            raise ValueError(f"compare({label}): all methods share a problem. Give several problems as settings.")
+            raise ValueError(
+                f"compare({label}): a method cannot have its own `problem`, since all methods must solve the same one. "
+                "To compare several problems, give them as `settings`."
+            )
         arguments |= {"problem"}
     withheld = _arguments_in(design, setting) & _set_in(levels[:2]) - _set_in(own_levels) - arguments
     if _implies_server(design, values, own_levels):
@@ -193,16 +196,16 @@ def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence
         if OPTIONS[name].owner == "reader" and name not in of_reader:
             continue
         whose = ", ".join(takers.get(name, ["another function"]))
-        what = f"compare({name}=...): it goes to the argument of that name of {whose}"
+        what = f"compare({name}=...): this value goes to the argument `{name}` of {whose}"
         if name not in losers or name in _CHANGE_NO_RESULT:
-            messages.note(f"{what}, and is not the option of compare.")
+            messages.note(f"{what}, and does not act as compare's own option of that name.")
             continue
         is_by_method = OPTIONS[name].owner not in ("call", "reader") and name != "problem"
-        fix = f"give it to each method that needs it, as in METHOD:{name}=VALUE"
+        fix = f"give the value to each method that needs it, as in METHOD:{name}=VALUE"
         messages.warn(
             messages.DoubtfulComparison,
             f"{what}, so {', '.join(losers[name])} will run without this option",
-            fix if is_by_method else f"{fix}, or rename the argument if you mean the option",
+            fix if is_by_method else f"{fix}, or rename that argument if you mean compare's own option",
         )
 
 
@@ -255,15 +258,19 @@ def _with_own_arguments(values: Values, own: Values) -> Values:
 def _note_unused_rate(cell: Cell, routes: Routed) -> None:
     if "server" in _by_name.named(cell.method).keys() - cell.given and _by_name.is_of_jfed(cell.method):
         for name in sorted({*_by_name.AT_SERVER.values()} & _set_in([routes.values]) - cell.reads):
-            messages.note(f"The shared {name} does not reach {cell.label}. If it should, give that method server=sgd.")
+            messages.note(
+                f"The shared {name} does not reach {cell.label}, which keeps its default server optimizer. To apply "
+                "the value there too, give that method server=sgd."
+            )
 
 
 def _check_every(cell: Cell, of_setting: Mapping[str, Any]) -> None:
     if "every" in of_setting and "every" in _by_name.named(cell.method):
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare(settings): `every` sets the rounds between evaluations, and not the argument of {cell.label}",
-            "To vary the argument, name the method once for each value, as in METHOD:every=2",
+            "compare(settings): `every` in a setting is the number of rounds between evaluations, not the argument of "
+            f"{cell.label} with the same name",
+            "To vary the method's argument, list the method once for each value, as in METHOD:every=2",
         )
 
 
@@ -273,18 +280,26 @@ def _check_strategy(cell: Cell, lost: set[str]) -> None:
         if cell.declared.is_strategy and not (name == "optimizer" and "client_optimizer" in cell.given):
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare({name}=...): it goes to another function's argument of that name, and not to {cell.label}",
-                f"Decorate that function with @declare.strategy(NAME), or write {cell.label}:{name}=VALUE",
+                f"compare({name}=...): one of your functions has an argument `{name}`, so the value goes to that "
+                f"function and not to {cell.label}",
+                "If your function is a strategy too, decorate it with @declare.strategy(NAME). Otherwise write "
+                f"{cell.label}:{name}=VALUE",
             )
 
 
 def _note_own_values(cell: Cell, own: Values) -> None:
     """Says who gets those values of a method that have two meanings."""
     for name in own.keys() & {*NOT_PASSED} & cell.given & getattr(cell.method, "keywords", {}).keys():
-        messages.note(f"The {name} of {cell.label} goes to its argument, and is also the option of compare.")
+        messages.note(
+            f"The {name} that you gave to {cell.label} is used twice: as the method's own argument, and as compare's "
+            "option of that name."
+        )
     for name in own.keys() & {*cell.declared.at_server} if not _by_name.is_declared(cell.method) else ():
         of_server = _by_name.spelled(cell.method, name)
-        messages.note(f"The {name} of {cell.label} goes to its clients. For its own argument, give {of_server}.")
+        messages.note(
+            f"The {name} that you gave to {cell.label} sets the local training of its clients, not the method's "
+            f"argument of that name. For its own argument, give {of_server}."
+        )
 
 
 def _could_be_option(name: str, value: Any) -> bool:

@@ -91,8 +91,9 @@ def for_recipe(label: str, declared: declare.Method, resolved: Mapping[str, Reso
     of_work = taken & {*names("recipe")}
     if of_work and not _recipe.makes_work({name: one.value for name, one in resolved.items()}):
         raise ValueError(
-            f"compare({min(of_work)}=...): {label} has its own work, which does not take it; give the value to "
-            f"single methods, as in fedavg:{min(of_work)}=..., or build it into that work."
+            f"compare({min(of_work)}=...): {label} has its own work (local training), which does not accept this "
+            f"option. Give the option to single methods only, as in fedavg:{min(of_work)}=..., or build it into that "
+            "`work`."
         )
     if "local_steps" in taken:
         _check_local_steps(label, declared, has_epochs=resolved["epochs"].source == "given")
@@ -101,11 +102,17 @@ def for_recipe(label: str, declared: declare.Method, resolved: Mapping[str, Reso
 
 def _check_local_steps(label: str, declared: declare.Method, *, has_epochs: bool) -> None:
     if "epochs" in _by_name.takes(declared.check):
-        raise ValueError(f"compare(local_steps=...): {label} counts epochs. Give it local_steps=None after a colon.")
+        raise ValueError(
+            f"compare(local_steps=...): {label} counts epochs, so it cannot train for a fixed number of steps. Leave "
+            "local_steps out, or turn it off for this method only, as in METHOD:local_steps=None."
+        )
     if declared.clients == "pooled":
-        messages.note(f"{label} takes the local_steps of one client. Give it more after a colon to match all clients.")
+        messages.note(
+            f"{label} trains on the pooled data for only as many local_steps as one client. To match the steps of all "
+            "clients together, give it more, as in METHOD:local_steps=100."
+        )
     elif has_epochs:
-        messages.note(f"{label} takes local_steps in place of epochs.")
+        messages.note(f"{label} takes local_steps in place of epochs, so your `epochs` is ignored.")
 
 
 def from_sources(resolved: Mapping[str, Resolved], *sources: Source) -> Values:

@@ -49,7 +49,10 @@ def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> W
         if workload.blueprint.inputs is not None and isinstance(source, kept._Start) and source.standardises:
             workload = workload.with_blueprint({"inputs": None})
         elif workload.blueprint.inputs is not None:
-            messages.note("The inputs are standardised. If the given weights expect others, give standardise=False.")
+            messages.note(
+                "The inputs are standardised. If the weights in start_from were trained on inputs that were not, give "
+                "standardise=False."
+            )
         return _with_start(workload, Origin("given parameters", _params_of(workload, lambda seed: arrays)))
     path = _files.stored(source)
     folder = _folder_of(path)
@@ -62,14 +65,22 @@ def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> W
         if file.exists():
             return file
         if seed:
-            cure = f"Give it more seeds, or let all start from {folder / 'seed_0'}"
-            raise ValueError(f"compare(start_from={source}): it has no model of seed {seed}. {cure}.")
-        raise ValueError(f"compare(start_from={source}): it has kept no model. Resume it with --keep-models.")
+            cure = (
+                f"Run that comparison with more seeds, or give start_from={folder / 'seed_0'} to start all seeds from "
+                "one model"
+            )
+            raise ValueError(f"compare(start_from={source}): this folder has no model of seed {seed}. {cure}.")
+        raise ValueError(
+            f"compare(start_from={source}): it has kept no model to start from. Resume the comparison that wrote this "
+            "folder with --keep-models."
+        )
 
     blueprint = kept.read_blueprint(file_of(0).parent)
     scaling = {name: getattr(blueprint, name) for name in ("inputs", "targets")} if blueprint else {}
     if any(x != getattr(workload.blueprint, name) for name, x in scaling.items()):
-        messages.note(f"The model scales its inputs and labels as that of {source} did.")
+        messages.note(
+            f"Inputs and labels are scaled as they were for the model in {source}, from which these runs start."
+        )
         workload = workload.with_blueprint(scaling)
     name = "a kept model" if stored is None or stored.key is None else f"the kept model of {stored.key[0]}"
     params_of = _params_of(workload, lambda seed: kept.read_global(file_of(seed)))
@@ -101,12 +112,22 @@ def _check_encoding(of_model: encoding.Encoding, of_data: encoding.Encoding, *, 
     if found := encoding.difference(of_model, of_data):
         if not resumes:
             raise ValueError(
-                f"compare(start_from): {found}. Give the file of the data, and each kept model a setting of its own."
+                f"compare(start_from): the saved model and the data are encoded differently ({found}). Give the data "
+                "as a file path, so that jfed reads them as the model expects, and use only one start_from model in "
+                "each setting."
             )
-        what = f"compare(start_from): these runs keep the encoding that they began with, in which {found}"
-        messages.warn(messages.DoubtfulData, what, "Train them anew, in another folder or by retrain_changed=True")
+        what = (
+            "compare(start_from): these resumed runs keep the encoding of the data that they began with, which does "
+            f"not match the start_from model ({found})"
+        )
+        messages.warn(
+            messages.DoubtfulData, what, "Train the runs anew, in another folder or with retrain_changed=True"
+        )
     if "" not in (of_model.tokenizer, of_data.tokenizer) and of_model.tokenizer != of_data.tokenizer:
-        what = f"compare(start_from): that model has read the tokens of {of_model.tokenizer}, not {of_data.tokenizer}"
+        what = (
+            f"compare(start_from): the saved model was trained with the tokenizer {of_model.tokenizer}, but these runs "
+            f"use {of_data.tokenizer}"
+        )
         messages.warn(messages.DoubtfulData, what, f"Give tokenizer={of_model.tokenizer}")
 
 
@@ -130,8 +151,9 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
         _effects.caveat("its initial model has trained on examples that have not arrived")
         messages.warn(
             messages.DoubtfulComparison,
-            "compare(start_from): that model has trained on this stream, and so on examples that it is tested on",
-            "Train it on earlier examples",
+            "compare(start_from): the initial model has trained on this stream of data, so it has already seen the "
+            "examples that it is tested on",
+            "Start from a model that was trained only on earlier examples",
         )
         return
     holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
@@ -139,17 +161,18 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
     if is_redrawn and (holds_out or isinstance(cell.clients.test, float)):
         messages.warn(
             messages.DoubtfulComparison,
-            "compare(start_from): partition.classes has changed since jfed 0.7, so that model may have trained on "
-            "examples that these runs hold out",
-            "Train both comparisons anew, or give test and validation examples of their own",
+            "compare(start_from): partition.classes has changed since jfed 0.7, so the initial model may have trained "
+            "on examples that these runs hold out",
+            "Train that model and this comparison anew, or give separate examples as `test` and `validation`",
         )
     has_held_out = origin.config.get("validates") and not cell.tune and (origin.is_by_seed or list(seeds) == [0])
     if holds_out and not has_held_out:
         _effects.caveat("its initial model has trained on its validation examples")
         messages.warn(
             messages.DoubtfulComparison,
-            "compare(start_from): that model has trained on examples that these runs hold out for validation",
-            "Give both comparisons result=validation and no tune, or give validation examples of their own",
+            "compare(start_from): the initial model has trained on examples that these runs hold out for validation",
+            "Give separate examples as `validation`, or run both the earlier comparison and this one with "
+            "result=validation and without `tune`",
         )
     if not isinstance(cell.clients.test, float):
         return
@@ -162,8 +185,9 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
         _effects.caveat("its initial model has trained on its test examples")
         messages.warn(
             messages.DoubtfulComparison,
-            "compare(start_from): that model has trained on examples that these runs hold out for the test",
-            "Give both comparisons the same test, partition, clients and seeds, or a test set of its own",
+            "compare(start_from): the initial model has trained on examples that these runs hold out for the test",
+            "Give a separate test set as `test`, or run the earlier comparison and this one with the same test share, "
+            "partition, clients and seeds",
         )
 
 
@@ -175,14 +199,21 @@ def _folder_of(path: Path) -> Path:
     """The folder of the method or the seed that a path names."""
     if not path.exists():
         beside = ", ".join(str(plan.folder) for plan in _folder.read_index(path.parent)[0][:5])
-        cure = f"Give one of {beside}" if beside else "Give that of a method in a comparison"
+        cure = (
+            f"Give one of {beside}"
+            if beside
+            else "Give the folder of a method inside the `out` folder of an earlier comparison"
+        )
         raise ValueError(f"compare(start_from={path}): there is no such folder. {cure}.")
     if path.is_file():
         return path.parent
     plans = _folder.read_index(path)[0]
     if len(plans) > 1:
         folders = ", ".join(str(plan.folder) for plan in plans[:5])
-        raise ValueError(f"compare(start_from={path}): it has several methods or settings. Give one of {folders}.")
+        raise ValueError(
+            f"compare(start_from={path}): this comparison has several methods or settings, so it is unclear which "
+            f"model to start from. Give one of {folders}."
+        )
     return plans[0].folder if plans else path
 
 
@@ -215,6 +246,6 @@ def _check_shapes(arrays: Mapping[str, _unread.Unread], wanted: Mapping[str, Any
         kept_shape, own = (str(list(one[path].shape)) if path in one else "missing" for one in (arrays, wanted))
         if kept_shape != own:
             raise ValueError(
-                f"compare(start_from): its parameter {path} is {kept_shape}, and in this model {own}. Give the model "
-                "with which it was trained."
+                f"compare(start_from): its parameter {path} is {kept_shape} in the saved weights, but {own} in this "
+                "comparison's model. Give the model with which it was trained."
             )

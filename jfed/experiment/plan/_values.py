@@ -59,19 +59,27 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     """A value that the kit takes, refused if it is of another type; 1e3 is a whole number too."""
     is_name = name in ("aggregator", "metrics", "compressor") and isinstance(value, str)
     if name in ("uplink", "compressor") and isinstance(value, int | float):
-        raise ValueError(f"compare({name}={value}): it must be a compressor. Give a name, such as top_k:0.01.")
+        raise ValueError(
+            f"compare({name}={value}): it must be a compressor, not a number. Give a name, such as top_k:0.01."
+        )
     if name == "server" and isinstance(value, int | float):
-        raise ValueError(f"compare(server={value}): it must be an optimizer. Give a name such as adam, or server_rate.")
+        raise ValueError(
+            f"compare(server={value}): it must be an optimizer, not a number. Give a name such as adam, or "
+            f"server_rate={value} if you mean the server's learning rate."
+        )
     if name in _OBJECTS and isinstance(value, str | int | float) and not is_name:
         raise ValueError(
-            f"compare({name}={value!r}): it must be a function or an object of jfed, which no word can stand for; "
-            "give it to run.compare in Python, or build it into a method of your own."
+            f"compare({name}={value!r}): it must be a Python function or object, not a name or a number. Pass the "
+            "object to run.compare in Python, or build it into a method of your own."
         )
     if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
-        cure = "decimals have a point, and a space parts several values"
-        raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number; {cure}.")
+        cure = "Write decimals with a point, and on the command line separate several values with spaces"
+        raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number. {cure}.")
     if name == "cohort" and isinstance(value, float) and not value.is_integer():
-        raise ValueError(f"compare(cohort={value}): it is the number of clients in a round, and no share; give that.")
+        raise ValueError(
+            f"compare(cohort={value}): it is the number of clients in a round, not a share of the clients. Give a "
+            "whole number, such as 10."
+        )
     return (
         int(value)
         if name in names(*_CHECKED, kind="whole") and isinstance(value, float) and value.is_integer()
@@ -86,27 +94,44 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
         if odd := values.get(kind, {}).keys() - tunable:
             hint = _hint(min(odd), (tunable | {*names("recipe")}) - {*_OBJECTS})
             hint = (
-                "give its values as `settings`."
+                "to compare its values, give them as `settings`."
                 if min(odd) in names("attack", "threat", "model", "scenario", "system", "privacy")
                 else hint
             )
-            raise ValueError(f"compare({kind}[{min(odd)!r}]): this is no value of {whom} to tune; {hint}")
+            raise ValueError(
+                f"compare({kind}[{min(odd)!r}]): this is not a hyperparameter of {whom} that jfed is able to tune; "
+                f"{hint}"
+            )
     if values.get("pick") and not any(cell.grid for cell in cells):
-        raise ValueError(f"compare(pick=...): there is no grid of {whom} to pick from; give `grid`, or leave it out.")
+        raise ValueError(
+            f"compare(pick=...): `pick` chooses among the runs of a `grid`, but there is no grid for {whom}. Give "
+            "`grid`, or leave `pick` out."
+        )
     if odd := {name for name, value in values.items() if value is not None} - read:
         name = min(odd)
         if name == "learning_rate" and "step_size" in read:
-            raise ValueError(f"compare(learning_rate=...): this is no value of {whom}; give step_size in its place.")
+            raise ValueError(
+                f"compare(learning_rate=...): this option is not used by {whom} in this comparison, so give step_size "
+                "in its place."
+            )
         if not is_shared and isinstance(values.get("uplink"), str) and name not in OPTIONS:
             quoted = f"uplink='{values['uplink']},{name}={values[name]}'"
-            raise ValueError(f"compare({name}=...): this is no value of {whom}; if it is the uplink's, write {quoted}.")
+            raise ValueError(
+                f"compare({name}=...): this option is not used by {whom}. If it is an argument of the uplink "
+                f"compressor, write {quoted}."
+            )
         if name in names("call"):
-            raise ValueError(f"compare({name}=...): it is the same for all methods and settings; give it beside them.")
+            raise ValueError(
+                f"compare({name}=...): this option is the same for all methods and settings, so a single one cannot "
+                "set it. Give it at the top level of the call or config file."
+            )
         if name in names("attack", "threat"):
             needed = (
                 "an aggregator by name, such as multi_krum" if name == "byzantine" else "an attack, such as backdoor"
             )
-            raise ValueError(f"compare({name}=...): it has no effect on {whom}; give {needed}, or leave it out.")
+            raise ValueError(
+                f"compare({name}=...): on its own, this option has no effect on {whom}. Give {needed}, or leave it out."
+            )
         _check_not_replaced(name, cells)
         known = read | {
             *names("recipe", "model", "scenario", "system", "privacy"),
@@ -124,22 +149,22 @@ def check_read(values: Values, cells: Sequence[Cell], whom: str, *, is_shared: b
             known -= {"server"}
         is_spelt_rightly = name in OPTIONS and name not in _by_name.AT_SERVER.keys() | _by_name.AT_SERVER.values()
         fix = "leave it out." if is_spelt_rightly else _hint(name, known - {name})
-        raise ValueError(f"compare({name}=...): this is no value of {whom}; {fix}")
+        raise ValueError(f"compare({name}=...): this option is not used by {whom} in this comparison; {fix}")
 
 
 def _check_not_replaced(name: str, cells: Sequence[Cell]) -> None:
     """Says which function of the user's has taken the place of the one that would read an option."""
     if name == "client_map" and all(_by_name.is_users(cell.method) for cell in cells):
         raise ValueError(
-            "compare(client_map=...): your method does not take it. Give the method `**options`, and pass them on to "
-            "algorithms.federated; or leave client_map out."
+            "compare(client_map=...): your method does not take it. Add `**options` to the method's arguments and pass "
+            "them on to algorithms.federated, or leave client_map out."
         )
     part = "work" if name in names("sgd", "recipe") else {"cohort": "sampler", "metrics": "evaluate"}.get(name)
     if part is None or not all(part in cell.given for cell in cells):
         return
-    fix = f"Give it an argument `{name}`, or leave {name} out."
+    fix = f"Add an argument `{name}` to your `{part}` function, or leave {name} out."
     if part == "work":
-        fix += " A function that trains a client in plain Python is no `work`: give it to algorithms.eager."
+        fix += " To train clients with a plain Python function, give that function to algorithms.eager, not as `work`."
     raise ValueError(f"compare({name}=...): it has no effect, since the `{part}` that you give does not take it. {fix}")
 
 
@@ -154,7 +179,9 @@ def check_filled(cell: Cell) -> None:
             continue
         for name, parameter in _by_name.named(function).items():
             if name in empty and _needs_value(name, parameter, cell.declared):
-                raise ValueError(f"compare({name}=None): {cell.label} needs a value. Give one, or leave {name} out.")
+                raise ValueError(
+                    f"compare({name}=None): {cell.label} needs a value for `{name}`. Give one, or leave {name} out."
+                )
 
 
 def _needs_value(name: str, parameter: inspect.Parameter, declared: declare.Method) -> bool:
@@ -166,6 +193,6 @@ def _needs_value(name: str, parameter: inspect.Parameter, declared: declare.Meth
 
 def _hint(name: str, known: set[str]) -> str:
     if name in _by_name.AT_SERVER.values() and "server" in known:
-        return "take fedavgm, or name a method's server optimizer, as in fedprox:server=sgd."
+        return "use fedavgm, or give a method a server optimizer, as in fedprox:server=sgd."
     others = {other: own for own in known & OPTIONS.keys() for other in OPTIONS[own].also_called}
     return _by_name.hint(name, {one: one for one in known} | others)

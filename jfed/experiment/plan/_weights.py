@@ -41,8 +41,8 @@ def by_path(source: Any, model: Any, paths: Mapping[str, Any]) -> dict[str, Any]
         return tree.by_path(_converted(state, model))
     if has_tensors and arrays.keys() != paths.keys() and origin_of(model) is None:
         raise ValueError(
-            "compare(start_from): these are the weights of a PyTorch module, and the model is none. Give that module "
-            "as the model, as in mine.py:Net."
+            "compare(start_from): these are the weights of a PyTorch module, but the model is not a PyTorch module. "
+            "Give the module that the weights belong to as the model, as in mine.py:Net."
         )
     dotted = {path.replace("/", "."): path for path in paths} if is_flat else {}
     return {dotted.get(name, name): _torch.array(x) if has_tensors else x for name, x in arrays.items()}
@@ -53,26 +53,31 @@ def _converted(state: Mapping[str, Any], model: Any) -> Any:
     try:
         return models.from_state_dict(model, tensors)
     except ValueError as error:
-        raise ValueError(f"compare(start_from): the state_dict does not fit the module. {error}") from None
+        raise ValueError(
+            f"compare(start_from): the state_dict does not fit the PyTorch module that is given as the model. {error}"
+        ) from None
 
 
 def _read(path: Path) -> Any:
     where = f"compare(start_from={path})"
     if not path.is_file():
-        raise ValueError(f"{where}: there is no such file. Give its path from the current folder.")
+        raise ValueError(f"{where}: there is no such file. Give its path, absolute or relative to the current folder.")
     if path.suffix.lower() == _SAFETENSORS:
         safetensors = _machine.optional("safetensors", _hub.EXTRA)
         try:
             with safetensors.safe_open(path, "numpy") as file:
                 return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except safetensors.SafetensorError as error:
-            raise ValueError(f"{where}: it is damaged ({error}). Save or copy it again.") from None
+            raise ValueError(
+                f"{where}: it is damaged and cannot be read as safetensors ({error}). Save, copy or download the file "
+                "again."
+            ) from None
     try:
         return _torch.package().load(path, map_location="cpu", weights_only=True)
     except (pickle.UnpicklingError, RuntimeError, EOFError, KeyError, IndexError):
         raise ValueError(
-            f"{where}: PyTorch cannot read it as weights alone, and other objects could run code. Save them by "
-            "torch.save(module.state_dict(), path)."
+            f"{where}: PyTorch cannot read this file as plain weights, and jfed loads nothing else because other "
+            "objects could run code. Save only the weights, with torch.save(module.state_dict(), path)."
         ) from None
 
 
@@ -81,7 +86,10 @@ def _without_training_state(state: Any) -> Any:
     entries = state.items() if isinstance(state, Mapping) else ()
     inner = [name for name, x in entries if isinstance(x, Mapping) and x and all(map(_is_tensor, x.values()))]
     if len(inner) > 1 and len(inner) < len(state):
-        raise ValueError(f"compare(start_from): it has the state_dicts {_validate.shown(inner)}. Give one of them.")
+        raise ValueError(
+            f"compare(start_from): the checkpoint contains several state_dicts, {_validate.shown(inner)}, so it is "
+            f"unclear which to start from. Give one of them, as in start_from=torch.load(path)[{inner[0]!r}]."
+        )
     return state[inner[0]] if len(inner) == 1 and not any(map(_is_tensor, state.values())) else state
 
 

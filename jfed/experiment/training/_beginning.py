@@ -84,8 +84,8 @@ def begun(
         start, saved = checkpoint.restore(run.checkpoints, like)
     if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
         raise ValueError(
-            f"record({run.folder}): its checkpoint was made with another key; resume with that key, "
-            "or choose another folder."
+            f"record({run.folder}): its checkpoint was made with another key, so the run would continue with different "
+            "random numbers. Resume with the original `key`, or choose another folder."
         )
     return Beginning(start, saved["state"], {name: saved[name] for name in counts}, saved.get("between"))
 
@@ -96,7 +96,10 @@ def _has_checkpoint_between(run: report.Run) -> bool:
     while listed := steps.listed(folder)[0]:
         if checkpoint.is_intact(folder, listed[-1]):
             return True
-        messages.note(f"{run.folder} has a damaged checkpoint, so it trains the steps until {listed[-1]} again")
+        messages.note(
+            f"{run.folder} has a damaged checkpoint at step {listed[-1]}, so the steps since the previous checkpoint "
+            "are trained again"
+        )
         steps.remove(folder, listed[-1])
     return False
 
@@ -123,7 +126,11 @@ def in_folder(client_state: str, folder: Path) -> str:
     It clears the folder of those of a killed run, which may have had another `client_state`.
     """
     if client_state == "disk":
-        _files.require_disk(folder, "client_state='disk'", "name a local folder, as in disk:/tmp, or take 'host'")
+        _files.require_disk(
+            folder,
+            "client_state='disk'",
+            "name a local folder, as in client_state='disk:/tmp', or use client_state='host'",
+        )
     if _files.in_bucket(folder):
         return client_state
     remove_abandoned(folder)

@@ -113,13 +113,19 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         _check_devices(program)
         parts.check()
         if cell.workload.has_own_batches and "sampler" in cell.given:
-            raise ValueError("compare(sampler=...): the strategies read a corpus in their own order. Leave it out.")
+            raise ValueError(
+                "compare(sampler=...): the parallel strategies read a text corpus in their own order, so they cannot "
+                "use a sampler. Leave out `sampler`."
+            )
         if metric not in means:
             takes_names = not cell.given & {"metrics", "evaluate"} and metric not in metrics.NAMED
             known = [*means, *(metrics.NAMED if takes_names else ())]
             raise ValueError(f"compare(metric={metric!r}): no such metric is evaluated; {_by_name.hint(metric, known)}")
         _check_validated(one, parts, metric, means)
-        with unread.reading("A resumed comparison notices changes of values and of source only"):
+        with unread.reading(
+            "When you resume the comparison, jfed will detect only changes of options and source code, so make sure "
+            "yourself that nothing else has changed"
+        ):
             digests.append([digest(program), sorted(means)])
         if declaration.in_python:
             digests.append([_untraced.checksum(declaration.untraced), model, _model.source(cell)])
@@ -159,7 +165,10 @@ def check_columns(asked: Sequence[str], cells: Sequence[Cell], traces: Iterable[
     measured = {name for own in (*of_workloads, *(trace.evaluated for trace in traces)) for name in own or ()}
     for name in asked:
         if not _columns.follows_from(name, measured):
-            raise ValueError(f"compare(--columns {name}): no run will have it; {_by_name.hint(name, sorted(measured))}")
+            raise ValueError(
+                f"compare(--columns {name}): no run will record a column of this name; "
+                f"{_by_name.hint(name, sorted(measured))}"
+            )
 
 
 def _shapes(state: Tree) -> str:
@@ -209,7 +218,10 @@ def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
         first = client_state.init(parts.algorithm, initial(cell, 0)[0], client_state="auto")
         means = parts.evaluation.means(first, test, population)
     if on_host and not in_python and (cell.tune or cell.grid):
-        messages.note("evaluate cannot be compiled, so the values to try run one after another. See run.score.")
+        messages.note(
+            "evaluate cannot be compiled, because the evaluation runs on the host. The values of `tune` or `grid` "
+            "therefore run one after another, which is slower."
+        )
     calls_host = on_host or _inventory.calls_host(program.jaxpr)
     return _Run(program, state, list(means), calls_host, events)
 
@@ -222,62 +234,98 @@ def _check_devices(program: ClosedJaxpr) -> None:
     is_local = all(getattr(x, "is_fully_addressable", True) for x in program.consts)
     if not is_local or any(mesh.size > _processes.device_count() for mesh in meshes):
         raise ValueError(
-            "compare: each process trains runs of its own, but a mesh here spans processes; leave out the mesh, or "
-            "train on it by experiment.record."
+            "compare: each process trains runs of its own, but a device mesh in this comparison spans processes. Leave "
+            "out the mesh, or train on it with experiment.record instead of compare."
         )
 
 
 def _check_values(cell: Cell, metric: str, last: float) -> None:
     if metric == "accuracy" and (cell.target or 0) > 1:
-        raise ValueError(f"compare(target={cell.target}): accuracy is a share; write {(cell.target or 0) / 100:g}.")
-    _validate.at_least_one("compare", "every", cell.every, "leave it out for twenty evaluations")
+        raise ValueError(
+            f"compare(target={cell.target}): accuracy is a share between 0 and 1, not a percentage. Write "
+            f"{(cell.target or 0) / 100:g}."
+        )
+    _validate.at_least_one(
+        "compare",
+        "every",
+        cell.every,
+        "it is the number of rounds between evaluations, so leave it out to evaluate about twenty times",
+    )
     if cell.grid and cell.rounds % cell.every:
-        raise ValueError(f"compare(every={cell.every}): with a grid it must divide the {cell.rounds} rounds.")
+        raise ValueError(
+            f"compare(every={cell.every}): with a `grid`, the number of rounds between evaluations must divide the "
+            f"{cell.rounds} rounds. Give a divisor of {cell.rounds} as `every`."
+        )
     if cell.grid and cell.workload.spans_processes(cell.method):
-        raise ValueError("compare(grid=...): its runs cannot span processes. Give `tune` or `settings`.")
+        raise ValueError(
+            "compare(grid=...): the runs of a grid cannot span processes, but this method trains on several processes "
+            "at once. Give the values as `tune` or `settings` instead."
+        )
     if cell.grid and cell.summarise:
-        raise ValueError("compare(summarise=...): runs of a grid keep no state; compute the results in `evaluate`.")
+        raise ValueError(
+            "compare(summarise=...): the runs of a grid keep no state at their end, so `summarise` has nothing to "
+            "read. Compute these results in `evaluate`, or use `tune` instead of `grid`."
+        )
     for name, function in (("evaluate", cell.evaluate), ("summarise", cell.summarise)):
         known = {*cell.first().by_name(), *_OF_A_RUN} if function else set()
         if any(argument not in known for argument in _by_name.required(function)[1:]):  # the first may be the work
             unknown = [argument for argument in _by_name.required(function) if argument not in known]
             raise ValueError(
-                f"compare({name}): arguments are passed by name, and no value is called {', '.join(unknown)}; name "
-                f"them among {', '.join(_OF_A_RUN)} and the values of the comparison."
+                f"compare({name}): compare passes the arguments of this function by name, and no value is called "
+                f"{', '.join(unknown)}. Choose the names among {', '.join(_OF_A_RUN)} and the options of the "
+                "comparison."
             )
     if cell.stop and (cell.grid or cell.target is None or last != 1):
-        raise ValueError("compare(stop=True): runs stop only with a target, last=1 and no grid; leave it out.")
+        raise ValueError(
+            "compare(stop=True): runs can stop early only with a target, with last=1 and with no grid. Give a `target` "
+            "and leave out `last` and `grid`, or leave out `stop`."
+        )
 
 
 def _check_patience(cell: Cell) -> None:
     if cell.patience is None:
         return
-    _validate.at_least_one("compare", "patience", cell.patience, "it counts evaluations, and 3 to 10 are usual")
+    _validate.at_least_one(
+        "compare",
+        "patience",
+        cell.patience,
+        "it is the number of evaluations without progress after which a run stops, and 3 to 10 are usual",
+    )
     if cell.grid:
-        raise ValueError("compare(patience=...): the runs of a grid end together. Write tune= for grid=.")
+        raise ValueError(
+            "compare(patience=...): the runs of a grid end together, so none of them can stop early. Use `tune` "
+            "instead of `grid`, or leave out `patience`."
+        )
     if cell.patience >= math.ceil(cell.rounds / cell.every):
         messages.note(
             f"patience={cell.patience} counts evaluations, of which {cell.label} has only "
-            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Give --every 1 to count rounds."
+            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Lower the patience, or give --every 1 to "
+            "evaluate after each round."
         )
 
 
 def _check_validation(cell: Cell, test: Tree) -> None:
     validation, validates = cell.clients.validation, cell.tune or cell.clients.validate
     if validation is None and validates:
-        raise ValueError("compare(validation=None): it has no value. Give a share such as 0.1, or leave it out.")
+        raise ValueError(
+            "compare(validation=None): this comparison needs validation data to choose hyperparameters or the best "
+            "round. Give a share such as 0.1, or leave `validation` out to use the default."
+        )
     if isinstance(validation, float):
         return
     if described(validation) == described(cell.clients.test):
-        raise ValueError("compare(validation=test): tuning on the test examples flatters methods; leave it out.")
+        raise ValueError(
+            "compare(validation=test): tuning on the test examples flatters the methods, whose results would be too "
+            "optimistic. Leave out `validation` to tune on a share of the training examples."
+        )
     if validates and test is not None:
         shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
         if shared.any():
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare(validation): {shared.sum()} of its {shared.size} examples equal a test example, which "
-                "flatters tuned methods",
-                "Leave it out to tune on a share of the training examples",
+                f"compare(validation): {shared.sum()} of its {shared.size} examples are also test examples, so the "
+                "results of tuned methods are too optimistic",
+                "Remove these examples, or leave out `validation` to tune on a share of the training examples",
             )
 
 
@@ -290,7 +338,10 @@ def _check_validated(cell: Cell, parts: Made, metric: str, evaluated: list[str])
     if cell.tune and not is_missing:
         is_missing = metric not in _run(cell, parts, *cell.clients.for_tuning()).metrics
     if is_missing:
-        raise ValueError(f"compare(metric={metric!r}): validation data do not have it. Give metric={plain!r}.")
+        raise ValueError(
+            f"compare(metric={metric!r}): this metric exists only for a test set, so validation data cannot choose by "
+            f"it. Give metric={plain!r}."
+        )
 
 
 def _check_declared(cell: Cell) -> None:
@@ -309,7 +360,11 @@ def _check_augment(cell: Cell, population: Population) -> None:
         _linked.check_changeable("compare(augment)", population.examples)
         text = cell.values["augment"]
         if isinstance(text, str) and not _spelling.has_own(text):
-            _validate.one_input(f"compare(augment={text!r})", population.examples["x"], "Give a function of your own")
+            _validate.one_input(
+                f"compare(augment={text!r})",
+                population.examples["x"],
+                "Give a function (key, x) -> x of your own as `augment`",
+            )
         with _purity.tracing({"augment": augment}):
             jax.eval_shape(augment, jax.random.key(0), jax.tree.map(lambda x: x[:2], population.examples["x"]))
         x, is_jitter = population.examples["x"], "colour_jitter(" in str(described(augment))
@@ -321,6 +376,8 @@ def _check_augment(cell: Cell, population: Population) -> None:
         ):
             messages.warn(
                 messages.DoubtfulTraining,
-                "compare(augment): colour_jitter clips floats to [0, 1], and these images have others",
-                "Give them unstandardised, with standardise=True",
+                "compare(augment): colour_jitter clips floats to [0, 1], but these images have values outside that "
+                "range",
+                "Give the images as uint8 or as floats in [0, 1], and use standardise=True to standardise them inside "
+                "the model",
             )

@@ -69,8 +69,11 @@ class Deployment:
         before = self._size if saved is None else saved["size"]
         for client in np.flatnonzero((self._size > 0) & (self._size != before)):
             who = self._session.asker.listed([client])
-            what = f"record: {who} has {self._size[client]} rows, and had {before[client]} in this run"
-            messages.warn(messages.RunChanged, what, "Give it the rows that it had, or begin a new run")
+            what = (
+                f"record: {who} has {self._size[client]} rows, and had {before[client]} earlier in this run, so its "
+                "data have changed"
+            )
+            messages.warn(messages.RunChanged, what, "Restore the node's original data, or begin a new run")
         self._size = np.where(self._size > 0, self._size, before)
         self._members = {*np.flatnonzero(self._size).tolist()}
         return population._replace(size=jnp.asarray(self._size, population.size.dtype))
@@ -99,8 +102,9 @@ class Deployment:
                 if moment.round == options["rounds"] and not has_trained:
                     waiting.clear()
                     raise ValueError(
-                        f"record({self._folder}): no round could train, since too few nodes were sampled or answered; "
-                        "sample more nodes, or ask for fewer updates in the secure sum."
+                        f"record({self._folder}): no round could train, since too few nodes were sampled or answered. "
+                        "Sample more nodes in each round, or lower the number of updates that secure aggregation "
+                        "requires."
                     )
                 if moment.round % every == 0 or moment.round == options["rounds"]:
                     self._warn_of_strangers()
@@ -116,8 +120,13 @@ class Deployment:
         asker = self._session.asker
         if self._members is not None and (strangers := asker.known() - self._members):
             self._members |= strangers
-            what = f"record: the run began without {asker.listed(strangers)}, and does not ask later nodes to train"
-            messages.warn(messages.DoubtfulTraining, what, "Begin a new run that waits for all nodes")
+            what = (
+                f"record: the run began without {asker.listed(strangers)}, and nodes that join later are never asked "
+                "to train"
+            )
+            messages.warn(
+                messages.DoubtfulTraining, what, "To include all nodes, begin a new run after they have all joined"
+            )
 
     def _is_of_sizes(self, population: Population | Source) -> bool:
         """Whether this is a population of `deploy.population`, which knows only the nodes that are connected."""

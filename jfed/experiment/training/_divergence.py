@@ -48,26 +48,50 @@ class Divergence:
         is_first, self._first = not self._first, self._first or self._located(moment, at_server)
         self._has_warned = bool(at_server or all_dropped)
         if at_server:
-            what = f"record: the server's step has made the model not finite; {self._first}"
-            messages.warn(messages.DoubtfulTraining, what, "Look for a division by 0 there, or lower its step size")
+            what = f"record: the server's step has put NaN or infinity into the model ({self._first})"
+            messages.warn(
+                messages.DoubtfulTraining,
+                what,
+                "Look for a division by 0 in the server's update, or lower the server's learning rate",
+            )
         elif all_dropped:
-            what = f"record: all clients were dropped in a round, since their updates were not finite; {self._first}"
-            cure = "count labels from 0, fill gaps in the examples, or lower the learning rate"
+            what = (
+                "record: all clients were dropped in a round, since their updates contained NaN or infinity "
+                f"({self._first})"
+            )
+            cure = "count labels from 0, fill missing values in the examples, or lower the learning rate"
             messages.warn(messages.DoubtfulTraining, what, cure)
         elif is_first:
-            messages.note(f"A client was dropped: {self._first}.")
+            messages.note(
+                f"A client was dropped: {self._first}. Training goes on without its update. If this recurs, check that "
+                "client's data or lower the learning rate."
+            )
 
     def _see_sums(self, moment: Moment, row: dict, *, is_last: bool) -> None:
         # A grid adapts by itself, and its first range is a guess.
         if row.get("saturated", 0) > row.get("beyond_grid", 0) and not self._has_saturated:
             self._has_saturated = True
-            what = f"record: by round {moment.round}, the secure sum has clipped numbers that lay beyond its range"
-            fix = "Standardise the inputs, lower the learning rate, or give a `summed_as` with a higher `largest`"
+            what = (
+                f"record: by round {moment.round}, the secure sum has clipped numbers that lay beyond its range, which "
+                "distorts the updates"
+            )
+            fix = (
+                "Standardise the inputs, lower the learning rate, or widen the range, as in "
+                "summed_as=privacy.secure_sum(largest=100.0)"
+            )
             messages.warn(messages.DoubtfulTraining, what, fix)
         self._has_decrypted |= not row.get("too_few") or bool(row.get("reports"))
         if is_last and not self._has_decrypted:
-            what = "record: the secure sum has discarded the rounds, since too few updates arrived"
-            messages.warn(messages.DoubtfulTraining, what, "Sample more clients, wait longer, or ask for fewer updates")
+            what = (
+                "record: the secure sum has discarded the rounds of this run, since too few updates arrived in each, "
+                "so the model has not trained"
+            )
+            messages.warn(
+                messages.DoubtfulTraining,
+                what,
+                "Sample more clients in each round, give a later deadline, or lower the number of updates that the "
+                "secure sum requires",
+            )
 
     def _has_finite_model(self, state: Tree) -> bool:
         arrays = jax.tree.leaves(self._algorithm.params(state))
@@ -82,4 +106,7 @@ class Divergence:
                 return found
         dropped = np.asarray(moment.metrics["dropped"]).ravel()
         first = moment.round - len(dropped) + 1 + int(np.argmax(dropped > 0)) if dropped.any() else moment.round
-        return f"it began {'by' if at_server else 'in'} round {first}, and --debug or run.debug names the function"
+        return (
+            f"this began {'by' if at_server else 'in'} round {first}, and --debug or run.debug finds the function that "
+            "causes it"
+        )

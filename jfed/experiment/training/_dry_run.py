@@ -14,7 +14,10 @@ from jfed.experiment.cell import Cell
 from jfed.parallel.mesh import _choosing
 from jfed.parallel.mesh._forecast import accelerator_for
 
-_DOUBTS = {"no": "does not fit", "perhaps": "leaves little room for an error of the prediction"}
+_DOUBTS = {
+    "no": "does not fit",
+    "perhaps": "may not fit, because its predicted memory is close to the limit of the device",
+}
 
 
 def is_asked(value: Any) -> bool:
@@ -51,8 +54,8 @@ def _row(cell: Cell, parts: Made) -> dict[str, Any]:
     extras = extras_of(parts)
     if extras.forecast is None:
         raise ValueError(
-            f"compare(dry_run=...): it counts strategies, and {cell.label} is none. Name one such as fsdp, or leave "
-            "dry_run out."
+            f"compare(dry_run=...): a dry run predicts memory and time only for parallel strategies, and {cell.label} "
+            "is not one. Give a strategy such as fsdp as the method, or leave dry_run out."
         )
     population, test = cell.clients.of_seed(0)
     forecast = extras.forecast()

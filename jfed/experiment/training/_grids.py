@@ -66,7 +66,7 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
     if tuning["order"] != order:
         raise ValueError(
             f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
-            f"{order}). Give order={tuning['order']} to resume it; to tune it anew, {_changes.ANEW}."
+            f"{order}). Give order={tuning['order']} to resume it. To tune it anew, {_changes.ANEW}."
         )
     return _as_given(_files.read_json(run.folder / "tuned.json"), cell.tune), tuning["rounds"]
 
@@ -88,7 +88,10 @@ def best_on_validation(cell: Cell, goal: Goal) -> tuple[Values, Grid]:
     grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
     best = _best(grid, cell, goal, lambda: (population, validation))
     if best is None:
-        raise ValueError(f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}; try lower rates.")
+        raise ValueError(
+            f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}, so all values seem to have "
+            "diverged. Try lower learning rates."
+        )
     return grid.settings[best], grid
 
 
@@ -128,7 +131,10 @@ def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None
         goal = goal._replace(metric=f"validation_{goal.metric}")
     best = cell.pick(grid) if cell.pick else _best(grid, cell, goal, lambda: cell.clients.of_seed(0)) or 0
     if not isinstance(best, int | np.integer) or not 0 <= best < len(grid.settings):
-        raise ValueError(f"compare(pick): it returned {best!r}; return an index into the grid's `settings`.")
+        raise ValueError(
+            f"compare(pick): it returned {best!r}, which is not a valid index. Make `pick` return an index into the "
+            f"grid's `settings`, from 0 to {len(grid.settings) - 1}."
+        )
     for seed in range(seeds):
         _record(_folder.open_seed(run, seed), grid, int(best), seed)
     return grid.settings[best]
@@ -200,8 +206,8 @@ def _best(
         ends = ending(grid.curves[goal.metric], goal.last).mean(1)
         if np.sum(ends < untrained) > np.sum(ends > untrained):
             raise ValueError(
-                f"compare(metric={goal.metric!r}): training lowers it, and nothing says whether less of it is better; "
-                "give order=min if it is, or order=max."
+                f"compare(metric={goal.metric!r}): training lowers it, and jfed does not know whether lower or higher "
+                "values of this metric are better. If lower is better, give order=min, and otherwise order=max."
             )
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
     if cell.workload.solved is None or goal.order is not min:
@@ -361,6 +367,6 @@ def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: T
         )
     except jax.errors.JAXTypeError as error:
         raise ValueError(
-            f"compare({traced}): a value decides a shape or a branch, so runs cannot share a program; vary it in "
-            "`settings`."
+            f"compare({traced}): one of these hyperparameters decides an array shape or a Python branch, so the runs "
+            "cannot share one compiled program. List its values in `settings` instead of `tune` or `grid`."
         ) from error

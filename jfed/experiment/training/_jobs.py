@@ -17,7 +17,10 @@ def of_options(job: Any, seed: Any) -> Any:
     if seed is None:
         return job
     if job is not None and (not isinstance(job, Mapping) or "seed" in job):
-        raise ValueError(f"compare(job={job!r}, seed={seed!r}): the job names its seed already; leave one out.")
+        raise ValueError(
+            f"compare(job={job!r}, seed={seed!r}): the job determines its seed already, so the two options conflict. "
+            "Leave out either `job` or `seed`."
+        )
     return {**(job or {}), "seed": seed}
 
 
@@ -26,11 +29,21 @@ def number_of_seeds(job: Any, seeds: int | None) -> int:
     if not isinstance(job, Mapping) or "seed" not in job:
         return seeds or _SEEDS
     seed = job["seed"]
-    _validate.whole_number("compare", "seed", seed, "a job takes one seed, and `seeds` is their number")
+    _validate.whole_number(
+        "compare",
+        "seed",
+        seed,
+        "`seed` selects the one seed that this job trains, and `seeds` sets the number of seeds",
+    )
     if seeds is not None and seed >= seeds:
-        raise ValueError(f"compare(seed={seed}): seeds count from 0; give one below {seeds}, or more `seeds`.")
+        raise ValueError(
+            f"compare(seed={seed}): the comparison has {seeds} seeds, and seeds count from 0. Give a seed below "
+            f"{seeds}, or raise `seeds` to {seed + 1}."
+        )
     if seeds is None and seed >= _SEEDS:
-        messages.note(f"seeds count from 0, so with seed {seed} the comparison has {seed + 1} of them")
+        messages.note(
+            f"seeds count from 0, so with seed {seed} the comparison has {seed + 1} seeds, of which this job trains one"
+        )
     return seeds or max(_SEEDS, seed + 1)
 
 
@@ -41,10 +54,15 @@ def chosen(job: Any, cells: Sequence[Cell], seeds: int) -> dict[int, list[int]]:
     if not isinstance(job, Mapping):
         runs = len(cells) * seeds
         if not _validate.is_whole(job) or job >= runs:
-            raise ValueError(f"compare(job={job!r}): there are {runs} runs; give a number from 0 to {runs - 1}.")
+            raise ValueError(
+                f"compare(job={job!r}): the comparison has {runs} runs, and `job` selects one of them, so give a "
+                f"number from 0 to {runs - 1}."
+            )
         return {job // seeds: [job % seeds]}
     if odd := job.keys() - {*_PARTS}:
-        raise ValueError(f"compare(job={dict(job)}): it has no {min(odd)}; {_by_name.hint(min(odd), _PARTS)}")
+        raise ValueError(
+            f"compare(job={dict(job)}): a job cannot be selected by {min(odd)}; {_by_name.hint(min(odd), _PARTS)}"
+        )
     places = set(range(len(cells)))
     if "cell" in job:
         places &= {_place("cell", job["cell"], [cell.title for cell in cells])}
@@ -62,4 +80,7 @@ def _place(part: str, given: Any, labels: list[str]) -> int:
         return labels.index(str(given))
     if _validate.is_whole(given) and given < len(labels):
         return given
-    raise ValueError(f"compare(job): there is no {part} {given!r}; give 0 to {len(labels) - 1}, or one of {labels}.")
+    raise ValueError(
+        f"compare(job): there is no {part} {given!r} in this comparison. Give a number from 0 to {len(labels) - 1}, or "
+        f"one of {labels}."
+    )

@@ -42,7 +42,7 @@ def warn_of_round(folder: Path, name: str, round: int, chosen: int) -> None:
     messages.warn(
         messages.Notice,
         f"compare: {folder / name} is the model of round {round}, and the table reports round {chosen}",
-        "To keep that one, train with these options in a new folder",
+        f"To save the model of round {chosen}, train again with the same options in a new folder",
     )
 
 

@@ -29,6 +29,8 @@ def check(cell: Cell) -> None:
                 _effects.caveat(what)
                 messages.warn(
                     messages.DoubtfulComparison,
-                    f"compare: {cell.label} is flattered, since {what} ({count:,} in seed 0)",
-                    "Give it other examples under a name of your own, or let it take them from its argument `train`",
+                    f"compare: the results of {cell.label} are too optimistic, since its argument {name} contains "
+                    f"examples on which it is tested or validated ({count:,} in seed 0)",
+                    "Pass the method separate examples under an argument name of your own, or let it read training "
+                    "examples from an argument `train`",
                 )

@@ -14,7 +14,10 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _user_code
 from jfed.experiment.plan import _compressors
 
-_FIX = 'Declare its message by compress.operator, as in "Your own compressor" of docs/compression.md.'
+_FIX = (
+    'Build the compressor with compress.operator, which declares how a message is encoded and decoded (see "Your own '
+    'compressor" in docs/compression.md).'
+)
 
 
 def check(cell: Cell) -> None:
@@ -30,7 +33,10 @@ def check(cell: Cell) -> None:
 
 def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
     if link is None and is_alone:
-        messages.note(f"{where}: it returns None, so {cell.label} compresses nothing. Return an optax transform.")
+        messages.note(
+            f"{where}: your function returns None, so {cell.label} compresses nothing. Make it return an optax "
+            "transform, such as one from compress.operator."
+        )
     if not isinstance(link, optax.GradientTransformation):
         return
     params = jax.eval_shape(cell.model.init, jax.random.key(0))
@@ -44,7 +50,10 @@ def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
     except Exception:  # it needs what only its method gives, or the trace of the round says why
         return
     if not isinstance(result, tuple | list) or len(result) != 2:
-        raise ValueError(f"{where}: its update returns no pair. Return (message, state), as optax transforms do.")
+        raise ValueError(
+            f"{where}: its update returns no pair. Make the compressor's `update` return (message, state), as optax "
+            "transforms do."
+        )
     message, _ = result
     decoded = params
     with contextlib.suppress(Exception):  # likewise
@@ -53,12 +62,21 @@ def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
     if not may_decode_itself:
         _check_shapes(where, jax.tree.leaves(params), jax.tree.leaves(decoded))
     if is_alone and not compress.nodes(message) and compress.nbytes(message) >= compress.nbytes(params):
-        messages.note(f"{where}: it returns dense arrays, so {cell.label} sends every number, also zeros. {_FIX}")
+        messages.note(
+            f"{where}: the compressor returns dense arrays, so {cell.label} sends every entry, including zeros, and "
+            f"saves no bytes. {_FIX}"
+        )
 
 
 def _check_shapes(where: str, given: list[Any], decoded: list[Any]) -> None:
     if len(given) != len(decoded):
-        raise ValueError(f"{where}: the message of {len(given)} arrays decodes to {len(decoded)}. {_FIX}")
+        raise ValueError(
+            f"{where}: the compressed message of {len(given)} arrays decodes to {len(decoded)} arrays, but the two "
+            f"counts must be equal. {_FIX}"
+        )
     for x, y in zip(given, decoded, strict=True):
         if x.shape != y.shape:
-            raise ValueError(f"{where}: the message of an array of shape {x.shape} decodes to shape {y.shape}. {_FIX}")
+            raise ValueError(
+                f"{where}: the compressed message of an array of shape {x.shape} decodes to shape {y.shape}, but the "
+                f"shapes must be equal. {_FIX}"
+            )

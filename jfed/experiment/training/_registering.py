@@ -61,7 +61,8 @@ def shared(whole: report.Run) -> report.Run:
     """A folder that the first process has opened, as one in which every process writes its own runs."""
     if not all(_processes.by_each("folders", lambda: _files.appears(whole.folder))):
         raise ValueError(
-            f"{whole.folder}: not all processes see it; give --out on a shared file system or in a bucket."
+            f"{whole.folder}: not all processes can see this folder. Give an --out on a shared file system or in a "
+            "bucket."
         )
     return dataclasses.replace(whole, writer=True) if _processes.count() > 1 else whole
 
@@ -152,7 +153,10 @@ def _verified(task: Task, folder: Path, accept: bool) -> Task:
     now = now._replace(fingerprint=fingerprint, accepted=(*stored.accepted, *changes))
     facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
     if changes:
-        text = f"{task.cell.label} was resumed after a change that was accepted: {', '.join(changes)}."
+        text = (
+            f"{task.cell.label} was resumed after a change that was accepted with accept_changes "
+            f"({', '.join(changes)}), so some or all of its results precede that change."
+        )
         doubts.append(messages.Doubt(messages.RunChanged.__name__, text))
     return task._replace(description=now, facts=facts, doubts=task.doubts + doubts)
 
@@ -220,7 +224,8 @@ def leave_out_unfinished(whole: report.Run, call: Call) -> None:
             continue
         if plan.folder.exists():
             messages.note(
-                f"{plan.method} has finished {done} of {plan.seeds} seeds. Name it among the methods to continue it."
+                f"{plan.method} has finished {done} of {plan.seeds} seeds, and this call does not train it. Add it to "
+                "the methods to continue it."
             )
         if done and plan.at_grid_edge is not None:
             kept.append(plan._replace(seeds=done))
@@ -266,14 +271,18 @@ def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
         if stored is None or "test" not in stored.config or not rivals:
             continue
         if key_of(plan) not in named and all(stored.config["test"] != one.config.get("test") for one in rivals):
-            cure = "give both the same data, or give each its own `out`"
+            cure = "give both the same data and test set, or use a separate `out` folder for each call"
         elif isinstance(stored.config["test"], float) and not stored.same_test and any(one.same_test for one in rivals):
-            cure = "with tuning or FLTrust all seeds hold out the same ones; give it a new label, as in LABEL=METHOD"
+            cure = (
+                "with tuning or FLTrust all seeds share one test split, whereas that method has one for each seed. "
+                "Train it again under a new label, as in LABEL=METHOD"
+            )
         else:
             continue
         with _doubts.kept(plan.folder, writer=True):
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare: {plan.method}, from an earlier call, is tested on other examples",
+                f"compare: {plan.method}, from an earlier call, is tested on other examples than the methods of this "
+                "call, so their results are not comparable",
                 cure,
             )

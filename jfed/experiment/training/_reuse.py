@@ -64,7 +64,10 @@ class Finished:
             if copy(source, run, task):
                 _caveats.keep(run.folder, _caveats.events_in(source))
                 name = os.path.relpath(str(source), str(run.folder.parent))
-                messages.note(f"{task.cell.title} takes the equal runs of {name}.")
+                messages.note(
+                    f"{task.cell.title} reuses the runs of {name}, which have the same configuration, instead of "
+                    "training them again."
+                )
 
     @functools.cached_property
     def _cells(self) -> list[tuple[Path, Description]]:

@@ -147,7 +147,7 @@ class Saver:
         if self._is_paused:
             self._stop()
         if not self._is_terminated and _processes.index() == 0:
-            _say(f"SIGTERM; stopping after the next {self._next_stop}, to save the run")
+            _say(f"SIGTERM received; stopping after the next {self._next_stop}, to save the run")
         self._is_terminated = True
 
     def _stop(self) -> None:
@@ -163,7 +163,7 @@ class Saver:
     def _defer(self, *_: object) -> None:
         self._stop_deferring()
         self._is_interrupted = True
-        _say(f"stopping after the next {self._next_stop}, to save the run; Ctrl-C again stops now")
+        _say(f"stopping after the next {self._next_stop}, to save the run. Press Ctrl-C again to stop now")
 
     def _stop_deferring(self) -> None:
         if signal.getsignal(signal.SIGINT) == self._defer:

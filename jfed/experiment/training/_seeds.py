@@ -48,7 +48,9 @@ def own_devices(cell: Cell, traced: Traced, seeds: int, client_state: str) -> li
     has_choice = _machine.on_accelerator() and _processes.count() == 1 and seeds > 1 and is_spread(cell)
     if not has_choice or _needs_more(traced, client_state) or not _is_small(cell):
         return []
-    messages.note(f"{cell.title} is too small to fill a device, so each seed takes one, side by side with others")
+    messages.note(
+        f"{cell.title} is too small to fill a device, so each seed takes one device and the seeds train in parallel"
+    )
     return [Mesh([device], ("clients",)) for device in _processes.devices()]
 
 
@@ -134,7 +136,7 @@ def in_turns(runs: Sequence[Generator]) -> None:
                 if context.run(next, run, StopIteration) is StopIteration:
                     del contexts[run]
             if is_terminated.is_set():
-                messages.note("SIGTERM; saving the seeds that train, which --resume continues")
+                messages.note("SIGTERM received; saving the seeds that are still training, which --resume continues")
                 raise _sigterm.Stopped
 
 

@@ -77,9 +77,10 @@ class Spending:
             self._has_warned = True
             messages.warn(
                 messages.NoPrivacyGuarantee,
-                f"record: the method takes more steps of DP-SGD than its work has, so by round {moment.round} it has "
-                f"exceeded the budget of {accounts.epsilon:g}, and only the column epsilon holds",
-                "Give the most that a client takes as `local_steps`, and let the method only lower `cohort.steps`",
+                "record: the method takes more DP-SGD steps than the noise was calibrated for, so by round "
+                f"{moment.round} it has exceeded the budget of {accounts.epsilon:g}, and only the larger value in the "
+                "column epsilon is valid",
+                "Set `local_steps` to the most steps that a client takes, and let the method only lower `cohort.steps`",
             )
         return spent
 
@@ -97,5 +98,9 @@ def _is_in_doubt(algorithm: Algorithm, sampler: Sampler, population: Population 
         traced = flows.traced(algorithm._replace(init=lambda _: state), sampler, clients, params)
     what, _, fix = flows.doubt_of_wrapper(traced, declaration).partition(". ")
     if what:
-        messages.warn(messages.NoPrivacyGuarantee, f"record(algorithm): {what}, so no epsilon holds", fix)
+        messages.warn(
+            messages.NoPrivacyGuarantee,
+            f"record(algorithm): {what}, so no epsilon holds and the run has no privacy guarantee",
+            fix,
+        )
     return bool(what)

@@ -138,7 +138,10 @@ def _task(
     goal: Goal,
 ) -> Task:
     if cell.grid and goal.keep_models:
-        raise ValueError("compare(keep_models=True): runs of a grid keep no state; write tune= for grid=.")
+        raise ValueError(
+            "compare(keep_models=True): the runs of a grid keep no state, so their models cannot be saved. Use `tune` "
+            "instead of `grid`, or leave out keep_models."
+        )
     events: list[_effects.Event] = []
     with messages.collected() as doubts, _origins.calls() as called, _stopwatch.doing("checking", cell.title):
         with fixed.declared(), _machine.garbage_kept(), _processes.seen(cell.workload.spans_processes(cell.method)):

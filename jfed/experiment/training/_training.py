@@ -99,7 +99,10 @@ def train(
     if devices:
         places = [functools.partial(mesh.replicate, mesh=device) for device in devices]
     elif batch is not None:
-        messages.note(f"{cell.title} is too small to fill the device, so {batch.seeds} seeds train in one program")
+        messages.note(
+            f"{cell.title} is too small to fill the device, so {batch.seeds} seeds train at once in one compiled "
+            "program"
+        )
         cell, places = cell.with_values({"client_map": batch.client_map()}), places * batch.seeds
         traced = dataclasses.replace(traced, parts=None)
     elif is_spread(cell):
@@ -291,7 +294,10 @@ def _train_seed(
     own = parts.summarise(state, test, population)  # which may use the state up
     if taken := sorted(own.keys() & row.keys()):
         messages.warn(
-            messages.Notice, f"compare(summarise): tables take {taken} from the rows of a run", "Choose other names"
+            messages.Notice,
+            f"compare(summarise): the run already records {taken} at each evaluation, so tables show those values and "
+            "not the ones from `summarise`",
+            "Return your results under other names",
         )
     if "audit" in cell.probes:
         own |= {"epsilon_lower_bound": audit.lower_bound(cell, population, seed)}
@@ -301,7 +307,10 @@ def _train_seed(
     report.finish(run, summary, show=False)
     _processes.by_first("checkpoints", lambda: _prune(run, keeps_last))
     if goal.keep_models is None and not (keeps_last or keeps_weights or seed):
-        messages.note("The trained models are not kept, since a state exceeds 64 MB. Give --keep-models to keep them.")
+        messages.note(
+            "The trained models are not kept, since the training state of a run exceeds 64 MB. Give --keep-models to "
+            "keep them."
+        )
     if "secret" in cell.probes:
         secret.forget(run)
 
@@ -328,7 +337,9 @@ def _donates(cell: Cell, state: Tree) -> bool:
 def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
     """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
     if _lacks_chosen_model(run, cell, goal):
-        messages.note(f"{title} starts again, to keep the model of its best round.")
+        messages.note(
+            f"{title} starts again from round 0, because the model of its best round was not saved and is to be kept."
+        )
         (run.folder / "summary.json").unlink(missing_ok=True)
         _files.remove_folder(run.checkpoints)
     while (step := checkpoint.latest(run.checkpoints)) is not None:
@@ -339,9 +350,15 @@ def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
         messages.note(f"{title} has {fault}, so it trains the rounds until {step} again")
         steps.remove(run.checkpoints, step)
     if run.finished and "secret" in cell.probes:
-        messages.note(f"{title} starts again with a new secret. No guarantee covers both of its models together.")
+        messages.note(
+            f"{title} starts again with a new secret key for its noise. The privacy guarantee covers the old model or "
+            "the new one, but not both together, so release only one."
+        )
     elif run.finished and step is None:
-        messages.note(f"{title} starts again, since it has no checkpoint. Give keep_models=True to keep one.")
+        messages.note(
+            f"{title} starts again from round 0, since it has no checkpoint to continue from. Give keep_models=True to "
+            "keep a checkpoint in future."
+        )
     (run.folder / "summary.json").unlink(missing_ok=True)
 
 
