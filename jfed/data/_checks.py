@@ -63,12 +63,13 @@ def check_labels(y: Any, num_classes: int) -> None:
 def check_labels_of(where: str, y: Any, num_classes: int, number: np.ndarray | None = None) -> None:
     """Checks labels like `check_labels`; errors name `where`, and the rows by `number` [E] if it is given."""
     y = on_host(y)
-    _validate.at_least_one(where, "num_classes", num_classes, "count the model's logits")
+    _validate.at_least_one(where, "num_classes", num_classes, "count the model's logits, one for each class")
     if not y.ndim or not np.issubdtype(y.dtype, np.integer):
-        cure = "y.argmax(-1) of one-hot rows, " if y.ndim > 1 and y.shape[-1] == num_classes else ""
+        cure = "y.argmax(-1) if they are one-hot rows, or " if y.ndim > 1 and y.shape[-1] == num_classes else ""
         raise ValueError(
-            f"{where}(labels={y.dtype}{list(y.shape)}): labels must be integers [E, ...]; use {cure}"
-            "y.astype('int32') if they are classes, and no num_classes if they are targets of a regression."
+            f"{where}(labels={y.dtype}{list(y.shape)}): labels must be integers [E, ...], one row for each of E "
+            f"examples. Use {cure}y.astype('int32') if they are class numbers. For regression targets, leave out "
+            "num_classes."
         )
     wrong = ~_labels.unlabelled(y) & ((y < 0) | (y >= num_classes))
     _labels.refuse(f"{where}(num_classes={num_classes})", y, wrong, num_classes, number)
@@ -79,8 +80,15 @@ def leaf_named(where: str, examples: Tree, name: str) -> Any:
     if isinstance(examples, dict) and name in examples:
         _linked.check_changeable(where, examples[name])
         return examples[name]
-    found = list(examples) if isinstance(examples, dict) else f"a {type(examples).__name__}, not a dict"
-    raise ValueError(f"{where}: no leaf {name!r} among the examples ({found}); name the one that is meant.")
+    found = (
+        f"have the keys {list(examples)}"
+        if isinstance(examples, dict)
+        else f"are a {type(examples).__name__}, not a dict"
+    )
+    raise ValueError(
+        f"{where}: no leaf {name!r} among the examples was found; they {found}. Give the examples as a dict "
+        f"with the key {name!r}, or correct the name."
+    )
 
 
 def owned_rows(where: str, population: Population) -> tuple[np.ndarray, np.ndarray]:
@@ -90,8 +98,9 @@ def owned_rows(where: str, population: Population) -> tuple[np.ndarray, np.ndarr
     if (bad := (size < 0) | (start < 0) | (start + size > rows)).any():
         i = np.argmax(bad)
         raise ValueError(
-            f"{where}(population): client {i} owns rows [{start[i]}, {start[i] + size[i]}) of {rows}; "
-            "build the population with jfed.data.population."
+            f"{where}(population): client {i} owns rows [{start[i]}, {start[i] + size[i]}) of {rows} rows in all, "
+            "which is not a valid range. Build the population with data.population(examples, size), which computes the "
+            "ranges."
         )
     who = np.repeat(np.arange(size.size), size)
     return who, np.repeat(start - (np.cumsum(size) - size), size) + np.arange(who.size)
@@ -124,8 +133,8 @@ def stored(where: str, examples: Tree) -> list[tuple[str, np.ndarray]]:
         array = as_array(f"{where}(examples): leaf {name}", leaf) if _validate.is_concrete(leaf) else leaf
         if array.dtype.kind in "OSTUMm":
             raise ValueError(
-                f"{where}(examples): leaf {name} holds {array.dtype}, not numbers; encode it as integers first "
-                "(partition.natural does so for ids)."
+                f"{where}(examples): leaf {name} holds {array.dtype}, not numbers; encode it as integers first. For "
+                "ids or text labels, use data.partition.natural."
             )
         out.append((name, array))
     return out
@@ -134,17 +143,22 @@ def stored(where: str, examples: Tree) -> list[tuple[str, np.ndarray]]:
 def rows_of(where: str, leaves: list[tuple[str, np.ndarray]]) -> int:
     """Returns the number of rows, which all leaves must share."""
     if not leaves or any(leaf.ndim == 0 for _, leaf in leaves):
-        raise ValueError(f"{where}(examples): examples must be a tree of arrays [E, ...]; stack the examples first.")
+        raise ValueError(
+            f"{where}(examples): examples must be a tree of arrays with one row for each example, such as "
+            f"{{'x': x, 'y': y}}. Stack single examples into arrays first, with np.stack."
+        )
     first, rows = leaves[0][0], leaves[0][1].shape[0]
     for name, leaf in leaves:
         if leaf.shape[0] != rows:
             raise ValueError(
-                f"{where}(examples): leaves differ in their number of rows ({first} has {rows}, {name} has "
-                f"{leaf.shape[0]}); give each as many, and stack examples that are in a list."
+                f"{where}(examples): the leaves differ in their number of rows ({first} has {rows}, {name} has "
+                f"{leaf.shape[0]}). Give every array one row for each example, and stack examples that are in a list "
+                "with np.stack."
             )
     if rows > MOST_ROWS:
         raise ValueError(
-            f"{where}(examples): {rows} rows are more than int32 can count ({MOST_ROWS}); split the population in two."
+            f"{where}(examples): {rows} rows are more than int32 can count ({MOST_ROWS}). Split the data into several "
+            "smaller populations."
         )
     return rows
 
@@ -153,7 +167,10 @@ def row_of(where: str, tree: Tree) -> Tree:
     """Describes one row of the examples `tree`: a `jax.ShapeDtypeStruct` for each leaf."""
     leaves = [leaf for _, leaf in stored(where, tree)]
     if not leaves or any(leaf.ndim == 0 for leaf in leaves):
-        raise ValueError(f"{where}: a client must be a tree of arrays [n, ...]; stack its examples.")
+        raise ValueError(
+            f"{where}: a client must be a tree of arrays with one row for each example, such as {{'x': x, 'y': y}}. "
+            "Stack the client's examples into arrays first, with np.stack."
+        )
     return jax.tree.structure(tree).unflatten(jax.ShapeDtypeStruct(x.shape[1:], native(x[:0]).dtype) for x in leaves)
 
 
@@ -161,38 +178,41 @@ def rows_like(where: str, tree: Tree, row: Tree, size: int | None = None) -> lis
     """Returns the leaves of one client, which must be `size` rows like `row`; by default any number that all share."""
     if jax.tree.structure(tree) != jax.tree.structure(row):
         raise ValueError(
-            f"{where}: its structure {jax.tree.structure(tree)} is not the first client's "
-            f"{jax.tree.structure(row)}; give every client the same leaves."
+            f"{where}: its structure {jax.tree.structure(tree)} is not the first client's {jax.tree.structure(row)}. "
+            "Give every client the same leaves (the same dict keys)."
         )
     leaves = arrays(where, tree)
     size = rows_of(where, leaves) if size is None else size
     for (name, leaf), one in zip(leaves, jax.tree.leaves(row), strict=True):
         if leaf.shape != (size, *one.shape) or leaf.dtype != one.dtype:
             raise ValueError(
-                f"{where}: leaf {name} is {leaf.dtype}{list(leaf.shape)}, expected {one.dtype}"
-                f"{[size, *one.shape]}; give a client all its rows, and all clients rows of one shape and dtype."
+                f"{where}: leaf {name} is {leaf.dtype}{list(leaf.shape)}, expected {one.dtype}{[size, *one.shape]}. "
+                f"Give this client {size} rows in every leaf, and use one shape and dtype for the rows of all clients."
             )
     return [leaf for _, leaf in leaves]
 
 
 def sizes(where: str, size: Any, allow_empty: bool) -> np.ndarray:
     """Returns the numbers of rows of all clients, [N] int64; none may be negative, or 0 unless that is allowed."""
-    _validate.has_value(where, "size", size, "Give numbers of Python or numpy; the examples may be traced")
+    _validate.has_value(where, "size", size, "Give size as Python or numpy integers; only the examples may be traced")
     size = unmasked(f"{where}(size)", as_array(f"{where}(size)", size))
     if size.ndim != 1 or not size.size or not np.issubdtype(size.dtype, np.integer):
         raise ValueError(
-            f"{where}(size={size.dtype}{list(size.shape)}): size must be integers of shape [N], N at least 1; "
-            "give the number of rows of each client."
+            f"{where}(size={size.dtype}{list(size.shape)}): size must be integers in a non-empty 1-D array. Give the "
+            "number of rows of each client, such as [100, 50]."
         )
     size = size.astype(np.int64)
     if np.any(size < 0):
         i = int(np.argmin(size))
-        raise ValueError(f"{where}(size): client {i} has {size[i]} rows; a size must be at least 0.")
+        raise ValueError(
+            f"{where}(size): client {i} has {size[i]} rows, which is negative. Give every client a size of at least 0."
+        )
     if not allow_empty and np.any(size == 0):
         empty = np.flatnonzero(size == 0)
         raise ValueError(
-            f"{where}: client {int(empty[0])} has no rows ({empty.size} such in all); leave it out, number "
-            "owners with partition.natural, use a partitioner's min_size=1, or pass allow_empty=True."
+            f"{where}: client {int(empty[0])} has no rows (empty clients: {empty.size}). Remove empty clients, "
+            "renumber the client ids with partition.natural, or give the partitioner min_size=1. To keep empty "
+            "clients, pass allow_empty=True."
         )
     return size
 
@@ -204,8 +224,8 @@ def check_finite(where: str, leaves: list[tuple[str, np.ndarray]], number: np.nd
         if jnp.issubdtype(leaf.dtype, jnp.inexact) and not (good := np.isfinite(leaf)).all():
             row = _number(np.argmin(good.reshape(len(leaf), -1).all(axis=1)), number)
             raise ValueError(
-                f"{where}(examples): leaf {name} holds a NaN or an infinity, first in row {row}; correct it, or leave "
-                "the row out (owner -1 in by_owner)."
+                f"{where}(examples): leaf {name} holds a NaN or an infinity, first in row {row}. Correct the value, or "
+                "remove the row (in data.by_owner, the owner -1 leaves a row out)."
             )
 
 
@@ -223,8 +243,8 @@ def as_jax(where: str, name: str, leaf: np.ndarray) -> jax.Array:
         check_finite(where, [(f"{name} as {out.dtype}", np.asarray(out))])
     elif leaf.min() < jnp.iinfo(out.dtype).min or leaf.max() > jnp.iinfo(out.dtype).max:
         raise ValueError(
-            f"{where}(examples): leaf {name} holds {leaf.dtype} values beyond {out.dtype}; renumber it, or set "
-            "jax_enable_x64."
+            f"{where}(examples): leaf {name} has {leaf.dtype} values beyond {out.dtype}, which JAX would corrupt. "
+            "Renumber the values from 0, or call jax.config.update('jax_enable_x64', True)."
         )
     return out
 
@@ -241,7 +261,9 @@ def as_array(what: str, values: Any) -> np.ndarray:
     (2, 3)
     """
     if isinstance(values, Mapping):
-        raise ValueError(f"{what} is a {type(values).__name__}, not an array; pass its arrays in a dict: dict(...).")
+        raise ValueError(
+            f"{what} is a {type(values).__name__}, not an array; convert it to a plain dict of arrays with dict(...)."
+        )
     array = values if isinstance(values, np.ma.MaskedArray) else _stacked(what, values)
     if array.dtype == object and array.ndim:
         values = array.tolist()
@@ -250,11 +272,14 @@ def as_array(what: str, values: Any) -> np.ndarray:
         objects = np.array(values, object)
         array = array if all(isinstance(value, str | bytes) for value in objects.ravel().tolist()) else objects
     if array.dtype == object and not array.ndim:
-        raise ValueError(f"{what} is a {type(values).__name__}, not an array; make it one, sparse data by .toarray().")
+        raise ValueError(
+            f"{what} is a {type(values).__name__}, not an array; convert it to a numpy array. For a sparse matrix, "
+            "call .toarray()."
+        )
     if array.dtype.names:
         raise ValueError(
-            f"{what} is a table with the columns {list(array.dtype.names)}; pass columns in a dict: "
-            f"{{{array.dtype.names[0]!r}: table[{array.dtype.names[0]!r}], ...}}."
+            f"{what} is a table with the columns {list(array.dtype.names)}, not a plain array. Pass the columns in a "
+            f"dict, as in {{{array.dtype.names[0]!r}: table[{array.dtype.names[0]!r}], ...}}."
         )
     return array
 
@@ -283,8 +308,8 @@ def unmasked(what: str, array: np.ndarray, number: np.ndarray | None = None) -> 
     if np.ma.is_masked(array):
         row = _number(np.argwhere(np.ma.getmaskarray(array))[0][0], number)
         raise ValueError(
-            f"{what} has masked entries, first in row {row}; fill them with "
-            "array.filled(value), or leave the row out (owner -1 in by_owner)."
+            f"{what} has masked entries, first in row {row}; fill them with array.filled(value), or remove the row (in "
+            "data.by_owner, the owner -1 leaves a row out)."
         )
     return array.data
 
@@ -297,5 +322,7 @@ def _stacked(what: str, values: Any) -> np.ndarray:
         with contextlib.suppress(ValueError):  # a row may itself be ragged
             shapes = [list(np.shape(row)) for row in values]
             if at := next((i for i, shape in enumerate(shapes) if shape != shapes[0]), 0):
-                reason = f"row 0 has {shapes[0]}, row {at} has {shapes[at]}; give all rows one shape"
-        raise ValueError(f"{what}: rows differ in shape ({reason}).") from error
+                reason = f"row 0 has {shapes[0]}, row {at} has {shapes[at]}"
+        raise ValueError(
+            f"{what}: rows differ in shape ({reason}). Pad or resize the rows so that all have one shape."
+        ) from error

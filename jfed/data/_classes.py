@@ -96,8 +96,9 @@ def warn_of_minus_one(where: Any, parts: Iterable[Collection[str]]) -> None:
     if _SIGNS | _BITS in of_parts and _BITS not in of_parts and set[str]().union(*of_parts) == _SIGNS | _BITS:
         messages.warn(
             messages.DoubtfulData,
-            f"{where}: the labels are -1, 0 and 1, and -1 counts as no label",
-            "Add 1 to all labels if it is a class, or else write -100 for no label",
+            f"{where}: the labels are -1, 0 and 1, and -1 counts as no label, so examples with -1 are treated as "
+            "unlabelled",
+            "If -1 is a class, add 1 to all labels. If it marks unlabelled examples, write -100 instead",
         )
 
 
@@ -128,7 +129,10 @@ def matched(where: Any, labels: Collection[str], classes: Sequence[str]) -> dict
         return number
     negative = 1 - numbers(["1"], classes)["1"]
     others = own - number.keys()
-    messages.note(f"{where}: the label {min(others)} is read as the training set's {classes[negative]}.")
+    messages.note(
+        f"{where}: the label {min(others)} is read as the training set's {classes[negative]}, because one set has the "
+        "labels -1 and 1, and the other 0 and 1."
+    )
     return number | dict.fromkeys(others, negative)
 
 
@@ -181,9 +185,13 @@ def report_new(where: Any, new: Set[str], shared: Set[str], classes: Collection[
     are_rare_tokens = len(new) > MOST and all(map(WHOLE.fullmatch, new))
     if absent and ((len(new) >= len(absent) and not are_rare_tokens) or not shared or new == {"0"}):
         found += f", and no example here has {_validate.shown(in_order(absent))}"
-        messages.warn(messages.DoubtfulData, found, "Write the labels alike if they mean the same classes")
+        messages.warn(
+            messages.DoubtfulData,
+            found,
+            "If these labels mean the same classes, write them the same way in both data sets",
+        )
     else:
-        messages.note(f"{found}, so a model will miss them.")
+        messages.note(f"{found}, so the model cannot learn to predict them.")
 
 
 def named(where: str, groups: Sequence[Sequence[Any]], classes: Sequence[str]) -> list[list[Any]]:
@@ -215,7 +223,7 @@ def named(where: str, groups: Sequence[Sequence[Any]], classes: Sequence[str]) -
         return [*map(list, groups)]
     if unknown:
         raise ValueError(
-            f"{where}: {unknown[0]} is none of the labels {_validate.shown(list(classes))}. Choose among these."
+            f"{where}: {unknown[0]} is not a label of the data. Choose among {_validate.shown(list(classes))}."
         )
     return by_label
 
@@ -227,9 +235,10 @@ def _label(value: Any) -> str:
 def _warn_of_readings(where: str, value: int, classes: Sequence[str]) -> None:
     messages.warn(
         messages.DoubtfulComparison,
-        f"{where}: {value} is read as the number of the class with the label {classes[value]}, but is a label too",
-        f"Write {AS_LABEL}{classes[value]} to keep this class or {AS_LABEL}{value} for the other, and give any "
-        "further classes by their labels",
+        f"{where}: {value} is read as a class index, which selects the class with the label {classes[value]}, but "
+        f"{value} is also the label of another class",
+        f"Write {AS_LABEL}{classes[value]} to keep this class or {AS_LABEL}{value} to select the other, and give any "
+        "further classes by their labels too",
     )
 
 

@@ -49,7 +49,9 @@ def join(path: Any, clients: Iterable[tuple[str, Mapping[str, Any]]]) -> tuple[P
     text: set[str] = set()
     for name, features in clients:
         if is_gap(name):
-            raise ValueError(f"{path}: some examples have no client; give them one, or leave them out of the file.")
+            raise ValueError(
+                f"{path}: some examples have no client id. Give them a client id, or remove them from the file."
+            )
         tree = {}
         for key, values in features.items():
             tree[key], is_text = _column(f"{path}: client {name!r}: {key}", values)
@@ -59,13 +61,13 @@ def join(path: Any, clients: Iterable[tuple[str, Mapping[str, Any]]]) -> tuple[P
             continue
         if trees and tree.keys() != trees[0].keys():
             raise ValueError(
-                f"{path}: client {name!r} has the features {sorted(tree)}, client {names[0]!r} has "
-                f"{sorted(trees[0])}; give every client the same."
+                f"{path}: client {name!r} has the features {sorted(tree)}, but client {names[0]!r} has "
+                f"{sorted(trees[0])}. Give every client the same features."
             )
         names.append(name)
         trees.append(tree)
     if not trees:
-        raise ValueError(f"{path}: holds no examples.")
+        raise ValueError(f"{path}: it holds no examples for any client. Give the path of a data set that is not empty.")
     for key in trees[0]:
         leaves = [tree[key] for tree in trees]
         width = max(leaf.shape[-1] for leaf in leaves) if key in text else 0
@@ -89,7 +91,9 @@ def select(where: str, available: Mapping[str, Any], wanted: Sequence[str] | Non
     keys = sorted(map(str, available)) if wanted is None else _validate.listed(wanted)
     for key in keys:
         if key not in available:
-            raise ValueError(f"{where}: there is no feature {key!r}; it has {sorted(map(str, available))}.")
+            raise ValueError(
+                f"{where}: there is no feature {key!r}. The available features are {sorted(map(str, available))}."
+            )
     return keys
 
 
@@ -97,12 +101,17 @@ def _column(where: str, values: Any) -> tuple[np.ndarray, bool]:
     """Returns the array, and whether it is text."""
     array = native(unmasked(where, as_array(where, values)))
     if array.ndim == 0:
-        raise ValueError(f"{where}: is a single value; a feature must be a list with one entry an example.")
+        raise ValueError(
+            f"{where}: this feature is a single value. Store it as a list with one entry for each example."
+        )
     kind, size = array.dtype.kind, array.dtype.itemsize
     if kind in "SUTO":
         return _text(where, array), True
     if kind not in "fbiu":
-        raise ValueError(f"{where}: {array.dtype} is neither numbers nor text; leave this feature out.")
+        raise ValueError(
+            f"{where}: this feature has the dtype {array.dtype}, which is neither numbers nor text. Convert the "
+            "feature to numbers, or leave it out."
+        )
     if kind == "f" and size > 4:
         with np.errstate(over="ignore"):  # becomes an infinity, which the builders of populations report
             return array.astype(np.float32), False
@@ -110,7 +119,10 @@ def _column(where: str, values: Any) -> tuple[np.ndarray, bool]:
         return array, False
     limits = np.iinfo(np.int32)
     if array.size and (array.min() < limits.min or array.max() > limits.max):
-        raise ValueError(f"{where}: holds integers beyond int32, which jax would wrap; leave this feature out.")
+        raise ValueError(
+            f"{where}: this feature has integers beyond int32, which JAX would corrupt. Renumber the values from 0, or "
+            "leave the feature out."
+        )
     return array.astype(np.int32), False
 
 
@@ -120,8 +132,8 @@ def _text(where: str, array: np.ndarray) -> np.ndarray:
     if others := {type(word).__name__ for word in words if not isinstance(word, str | bytes)}:
         text = next((f" such as {word!r:.40}" for word in words if isinstance(word, str | bytes)), "")
         raise ValueError(
-            f"{where}: mixes {' and '.join(sorted(others))} with text{text} or other shapes; correct these values, "
-            "or leave this feature out."
+            f"{where}: this feature mixes {' and '.join(sorted(others))} with text{text} or other shapes. Give all its "
+            "values the same type and shape, or leave the feature out."
         )
     # JSON may hold lone surrogates, which have no UTF-8 form of their own.
     words = [word.encode("utf-8", "surrogatepass") if isinstance(word, str) else word for word in words]

@@ -61,7 +61,10 @@ def opened(path: Path) -> Any:
     try:
         return datasets.load_from_disk(str(_files.located(path)))
     except Exception as error:  # Arrow and JSON raise their own kinds
-        raise ValueError(f"{path}: `datasets` cannot load it ({error}). Write it again by save_to_disk.") from error
+        raise ValueError(
+            f"{path}: the Hugging Face package `datasets` cannot load this folder ({error}). Save the data set again "
+            "with save_to_disk."
+        ) from error
 
 
 def splits(source: Any) -> Splits:
@@ -89,8 +92,9 @@ def partitioned(partitioner: Any, dataset: Any) -> list[Any]:
         partitioner.dataset = dataset
     elif len(partitioner.dataset) != len(dataset):
         raise ValueError(
-            f"compare(partition): the partitioner has a data set of {len(partitioner.dataset):,} rows, and the "
-            f"training set has {len(dataset):,}. Give the partitioner itself as the data."
+            f"compare(partition): the partitioner already has a data set of {len(partitioner.dataset):,} rows, but the "
+            f"training set has {len(dataset):,}. Pass the partitioner itself as the training data, or use a new "
+            "partitioner without a data set."
         )
     return _part(partitioner)
 
@@ -98,7 +102,10 @@ def partitioned(partitioner: Any, dataset: Any) -> list[Any]:
 def rows_by_client(partitioner: Any, columns: Mapping[str, np.ndarray]) -> list[np.ndarray]:
     """The rows that a partitioner without a data set gives to each client, by these columns of one value a row."""
     if partitioner.is_dataset_assigned():
-        raise ValueError("compare(partition): the partitioner has a data set. Give it as the data, or make a new one.")
+        raise ValueError(
+            "compare(partition): the partitioner already has a data set of its own. Pass the partitioner itself as the "
+            "training data, or use a new partitioner without a data set."
+        )
     count = len(next(iter(columns.values())))
     dataset = sys.modules["datasets"].Dataset.from_dict({**columns, "jfed row": np.arange(count)})
     return [np.asarray(client["jfed row"][:], np.int64) for client in partitioned(partitioner, dataset)]
@@ -147,8 +154,10 @@ def transformed(dataset: Any, columns: Sequence[str] | None = None) -> dict[str,
     if any(np.asarray(a).tobytes() != np.asarray(b).tobytes() for a, b in pairs):
         messages.warn(
             messages.DoubtfulData,
-            "from_hugging_face: the transform draws at random, and each row keeps its first draw in all epochs",
-            "Remove its random parts, and give local.sgd or compare an `augment`, such as data.augment.crop_flip()",
+            "from_hugging_face: the data set's transform is random but is applied only once, so each row keeps its "
+            "first draw in all epochs",
+            "Remove the random steps from the transform, and pass `augment` to local.sgd or compare, such as "
+            "data.augment.crop_flip()",
         )
     return rows
 
@@ -169,12 +178,14 @@ def _part(value: Any) -> Any:
         return list(value) if type(value) is tuple else value
     if any(_is_a(value, "flwr_datasets.partitioner", name) for name in _VERTICAL):
         raise ValueError(
-            f"{type(value).__name__}: it divides columns, and clients have rows. Give the data set itself, and the "
-            "columns of each party as in parties={'bank': ['age'], 'shop': None}, for the method vertical."
+            f"{type(value).__name__}: it divides columns, but clients need whole rows. For vertical FL, give compare "
+            "the data set itself, the method 'vertical', and each party's columns, as in "
+            f"parties={{'bank': ['age'], 'shop': None}}."
         )
     if not value.is_dataset_assigned():
         raise ValueError(
-            f"{type(value).__name__}: the partitioner has no data set. Assign its .dataset, or give it as `partition`."
+            f"{type(value).__name__}: the partitioner has no data set. Assign one to partitioner.dataset, or give "
+            "compare the data set and partition=partitioner."
         )
     partitions = Partitions(value.load_partition(client) for client in range(value.num_partitions))
     partitions.ids = getattr(value, "partition_id_to_natural_id", getattr(value, "partition_id_to_natural_ids", None))

@@ -16,8 +16,8 @@ def on_pixels(where: str, function: Callable[[Array], Array], x: Array) -> Array
     """Applies a function of such floats to images of floats or bytes, with or without an axis of channels."""
     if x.ndim not in (3, 4) or not (x.dtype == jnp.uint8 or jnp.issubdtype(x.dtype, jnp.floating)):
         raise ValueError(
-            f"{where}(x of {x.dtype}{list(x.shape)}): images are floats or bytes, [B, H, W] or [B, H, W, channels]. "
-            "Reshape or convert them."
+            f"{where}(x of {x.dtype}{list(x.shape)}): images must be floats or uint8, with the shape [batch, height, "
+            "width] or [batch, height, width, channels]. Reshape or convert the images."
         )
     scale = 255 if x.dtype == jnp.uint8 else 1
     changed = function(x.reshape(*x.shape[:3], -1).astype(float) / scale).reshape(x.shape)
@@ -95,6 +95,7 @@ def _each(amount: Array) -> Array:
 def _colours(x: Array) -> list[Array]:
     if x.shape[-1] != 3:
         raise ValueError(
-            f"A change of colour needs 1 or 3 channels, and the images are {list(x.shape)}. Put them last."
+            "A change of colour needs 1 or 3 channels in the last axis, but the images have the shape "
+            f"{list(x.shape)}. Give grey or RGB images with the channels last."
         )
     return jnp.split(x, 3, -1)

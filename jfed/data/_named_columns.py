@@ -25,8 +25,8 @@ def in_order_of(where: str, first: Tree, examples: Tree) -> Tree:
         if moved and not all(name.isdecimal() for name in (*names, *wanted)):  # as pandas numbers them
             absent = min({*wanted} - {*names})
             raise ValueError(
-                f"{where}: it lacks the column {absent!r} of the first client, and has {moved[0]!r} in another place. "
-                "Give all clients the same columns."
+                f"{where}: it lacks the column {absent!r} of the first client, and has the column {moved[0]!r} at "
+                "another position. Give all clients the same columns."
             )
         return own
 

@@ -47,7 +47,7 @@ def paths_of(source: str | os.PathLike) -> list[Path]:
     for part in _COMMA.split(os.fspath(source)):
         found = glob.glob(os.path.expanduser(part.strip()), recursive=True)
         if not found:
-            raise ValueError(f"{part}: there is no such file or folder; check the path.")
+            raise ValueError(f"{part}: there is no such file or folder. Correct the path or pattern.")
         paths += in_order(map(Path, found))
     return paths
 

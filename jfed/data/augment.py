@@ -62,7 +62,14 @@ def crop(smallest: float = 0.5) -> Augment:
 
     The square's side is a share of the image's side, drawn uniformly between `smallest` and 1.
     """
-    _validate.within("crop", "smallest", smallest, 0.0, 1.0, "0.5 keeps a quarter of the image")
+    _validate.within(
+        "crop",
+        "smallest",
+        smallest,
+        0.0,
+        1.0,
+        "it is the smallest side of a crop as a fraction of the image's side, such as 0.5",
+    )
 
     def augmented(key: jax.Array, x: jax.Array) -> jax.Array:
         rows, high, wide = _sides("crop", x)
@@ -227,11 +234,15 @@ def _as_pixels(values: jax.Array, dtype: jnp.dtype) -> jax.Array:
 def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:
     """The number of images, their height and their width."""
     if x.ndim not in (3, 4):
-        raise ValueError(f"{where}(x of shape {x.shape}): images are [B, H, W] or [B, H, W, channels]; reshape them.")
+        raise ValueError(
+            f"{where}(x of shape {x.shape}): images are [B, H, W] or [B, H, W, channels] (batch, height, width), but x "
+            "has another number of axes. Reshape x, or use this augmentation only on images."
+        )
     if x.ndim == 4 and x.shape[1] in (1, 3) and x.shape[2] == x.shape[3] > 4:
         messages.warn(
             messages.DoubtfulData,
-            f"{where}: images of shape {x.shape[1:]} seem to have their channels first, and it takes them as last",
-            "Transpose them, or give channels_last=True to data.from_torch and models.from_torch",
+            f"{where}: images of shape {x.shape[1:]} seem to have their channels first, but this augmentation expects "
+            "channels last",
+            "Transpose the images, or give channels_last=True to data.from_torch and models.from_torch",
         )
     return x.shape[0], x.shape[1], x.shape[2]

@@ -60,9 +60,14 @@ def apply(key: jax.Array, change: Change, part: Tree, clients: Sequence[int] | N
     everyone = range(rows.clients or 1)
     ids = list(everyone if clients is None else clients)
     if not all(_validate.is_whole(i) and i in everyone for i in ids):
-        raise ValueError(f"apply(clients={_validate.shown(clients)}): give ids from 0 to {everyone[-1]}.")
+        raise ValueError(
+            f"apply(clients={_validate.shown(clients)}): clients must be client ids from 0 to {everyone[-1]}."
+        )
     if not isinstance(rows.examples, Mapping) or rows.examples.keys() & {"row", "place"}:
-        raise ValueError("A change needs examples in a dict without the leaves 'row' and 'place'. Name them x and y.")
+        raise ValueError(
+            "changes.apply needs the examples as a dict without the keys 'row' and 'place', which it reserves. Give a "
+            "dict such as {'x': x, 'y': y}, and rename those keys."
+        )
     place = np.zeros(len(everyone))
     place[ids] = np.linspace(0, 1, len(ids))
     is_chosen = np.isin(rows.owner, ids)
@@ -71,7 +76,10 @@ def apply(key: jax.Array, change: Change, part: Tree, clients: Sequence[int] | N
     given = rows.with_leaves(row=np.arange(len(is_chosen)), place=place[rows.owner]).at(is_chosen).examples
     changed = given | change.function(key, dict(given))
     if len({len(x) for x in jax.tree.leaves(changed)}) > 1:
-        raise ValueError("A change has returned leaves of different lengths. Leave out rows in all leaves alike.")
+        raise ValueError(
+            "The function of a Change returned arrays with different numbers of rows. If it drops rows, drop the same "
+            "rows from every array of the examples, including 'row' and 'place'."
+        )
     kept = np.asarray(changed["row"])
     new = _parts.Rows({name: changed[name] for name in rows.examples}, rows.owner[kept], rows.clients)
     order = np.argsort(np.append(kept, np.flatnonzero(~is_chosen)), kind="stable")
@@ -134,7 +142,10 @@ def noise(deviation: float, to: float | None = None) -> Change:
         x = leaf_named("noise", examples, "x")
         _validate.one_input("noise", x)
         if x.dtype.kind in "iub" and x.dtype != np.uint8:
-            raise ValueError(f"noise(x of {x.dtype}): it needs floats, or images as bytes. Convert the inputs.")
+            raise ValueError(
+                f"noise(x of {x.dtype}): noise can be added only to floats or to uint8 images. Convert the inputs, as "
+                "in x.astype('float32')."
+            )
         drawn = numpy_generator("noise", key).standard_normal(x.shape, np.float32)
         drawn *= np.expand_dims(amounts(examples), tuple(range(1, x.ndim)))
         noisy = np.round(x + 255 * drawn).clip(0, 255) if x.dtype == np.uint8 else x + drawn
@@ -161,7 +172,7 @@ def noisy_labels(rate: float, to: float | None = None, *, num_classes: int, kind
     _validate.whole_number("noisy_labels", "num_classes", num_classes, "give the number of classes", low=2)
     steps = {"uniform": (0, num_classes), "symmetric": (1, num_classes), "pair": (1, 2)}
     if kind not in steps:
-        raise ValueError(f"noisy_labels(kind={kind!r}): choose among {', '.join(steps)}.")
+        raise ValueError(f"noisy_labels(kind={kind!r}): kind must be one of {', '.join(steps)}.")
 
     def changed(key: jax.Array, examples: dict) -> dict:
         y, rng = _classes("noisy_labels", examples, num_classes), numpy_generator("noisy_labels", key)
@@ -192,12 +203,13 @@ def _amounts(where: str, first: float, to: float | None, low: float = 0, high: f
     last = first if to is None else to
     for amount in (first, last):
         if isinstance(amount, str) or not (math.isfinite(amount) and low <= amount <= high):
-            raise ValueError(f"{where}({amount!r}): this amount is not possible. Give a number in [{low}, {high}].")
+            raise ValueError(f"{where}({amount!r}): this amount is not valid. Give a finite number in [{low}, {high}].")
 
     def of_each(examples: dict) -> np.ndarray:
         if last != first and not examples["place"].any():
             messages.note(
-                f"{where}({first}, {last}) gets the examples of one client or a common set, so it takes {first}."
+                f"{where}({first}, {last}) varies its amount from client to client, but these examples belong to one "
+                f"client or to a shared set, so all of them get the amount {first}."
             )
         return (first + (last - first) * examples["place"]).astype(np.float32)
 
@@ -212,10 +224,14 @@ def _of_images(where: str, function: Callable, amounts: Callable, channels: tupl
         _validate.one_input(where, x)
         if channels and math.prod(x.shape[3:]) not in channels:
             raise ValueError(
-                f"{where}(x of shape {x.shape}): it needs colour images [E, H, W, 3]. Choose rotate or blur."
+                f"{where}(x of shape {x.shape}): it needs colour images of shape [examples, height, width, 3]. Give "
+                "RGB images with the channels last, or use another change, such as rotate or blur."
             )
         if channels and x.dtype != np.uint8 and not -1e-5 <= x.min() <= x.max() <= 1 + 1e-5:
-            raise ValueError(f"{where}: the pixels lie outside [0, 1]. Change them before you standardise them.")
+            raise ValueError(
+                f"{where}: it needs pixel values in [0, 1], but some lie outside. Apply this change to the images "
+                "before you standardise them, or scale them to [0, 1]."
+            )
         return {"x": _in_chunks(functools.partial(_on_pixels, where, function), x, amounts(examples))}
 
     return Change(changed)
@@ -238,5 +254,8 @@ def _in_chunks(function: Callable, x: np.ndarray, amounts: np.ndarray) -> np.nda
 def _classes(where: str, examples: dict, num_classes: int) -> np.ndarray:
     y = leaf_named(where, examples, "y")
     if y.ndim != 1 or y.dtype.kind not in "iu" or y.max() >= num_classes:
-        raise ValueError(f"{where}(y of {y.dtype}{list(y.shape)}): give each example one class below {num_classes}.")
+        raise ValueError(
+            f"{where}(y of {y.dtype}{list(y.shape)}): y must be a 1-D array of integer labels below "
+            f"num_classes={num_classes}. Give each example one class number, or raise num_classes."
+        )
     return y

@@ -42,8 +42,8 @@ def read_cifar(folder: str | os.PathLike) -> tuple[Split, Split]:
     if any((folder / name).is_file() for name in CIFAR_100_FILES):
         return read_cifar_100(folder)
     raise FileNotFoundError(
-        f"read_cifar({str(folder)!r}): found neither data_batch_1 ... and test_batch (CIFAR-10) nor train and test "
-        "(CIFAR-100); name the folder the archive of the Python version unpacks to."
+        f"read_cifar({str(folder)!r}): the folder contains neither data_batch_1 to data_batch_5 and test_batch "
+        "(CIFAR-10) nor train and test (CIFAR-100). Unpack the Python version of CIFAR, and give the unpacked folder."
     )
 
 
@@ -51,8 +51,8 @@ def read_cifar_10(folder: Path) -> tuple[Split, Split]:
     """Reads CIFAR-10 from a folder that holds exactly its batches, as `read_cifar` does."""
     if others := sorted({path.name for path in folder.glob("data_batch_*")} - {*CIFAR_10_FILES}):
         other_version = Path(others[0]).suffix in (".bin", ".mat")
-        cure = "get the Python version of the set" if other_version else "move it elsewhere"
-        raise ValueError(f"{folder}: holds {', '.join(others)}, which CIFAR-10 does not have; {cure}.")
+        cure = "get the Python version of the set" if other_version else "move it out of the folder"
+        raise ValueError(f"{folder}: the folder holds {', '.join(others)}, which CIFAR-10 does not have; {cure}.")
     *train, test = _batches(folder, CIFAR_10_FILES, {"y": b"labels"})
     return {name: np.concatenate([part[name] for part in train]) for name in test}, test
 
@@ -66,7 +66,8 @@ def read_cifar_100(folder: Path) -> tuple[Split, Split]:
 def _batches(folder: Path, names: Sequence[str], labels: dict[str, bytes]) -> list[Split]:
     if missing := [name for name in names if not (folder / name).is_file()]:
         raise FileNotFoundError(
-            f"{folder}: has no {', '.join(missing)}; it must hold {', '.join(names)}, so unpack the archive again."
+            f"{folder}: the folder has no {', '.join(missing)}; it must hold {', '.join(names)}, so unpack the archive "
+            "again."
         )
     return [_batch(folder / name, labels) for name in names]
 
@@ -79,11 +80,14 @@ def _batch(path: Path, labels: dict[str, bytes]) -> Split:
         _, shape, _, by_column, pixels = batch[b"data"].state
         rows = np.frombuffer(pixels, np.uint8).reshape(shape, order="F" if by_column else "C")
         if not all(type(label) is int and 0 <= label < 256 for key in labels.values() for label in batch[key]):
-            raise ValueError("labels are whole numbers below 256")
+            raise ValueError("labels must be whole numbers below 256")
         part = {"x": rows.reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)}
         part |= {name: np.array(batch[key], np.int32) for name, key in labels.items()}
         if any(leaf.shape[:1] != rows.shape[:1] for leaf in part.values()):
-            raise ValueError(f"{len(rows)} images have another number of labels")
+            raise ValueError(f"the number of labels does not match the {len(rows)} images")
         return part
     except Exception as error:  # a damaged pickle can raise any error
-        raise ValueError(f"{path}: is no CIFAR batch, or is damaged ({type(error).__name__}: {error}).") from error
+        raise ValueError(
+            f"{path}: the file is not a CIFAR batch, or is damaged ({type(error).__name__}: {error}). Download the "
+            "Python version of CIFAR again."
+        ) from error

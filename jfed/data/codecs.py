@@ -76,7 +76,7 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
 
     def decode(files: Sequence[bytes], like: Any) -> np.ndarray:
         row, dtype = tuple(like.shape[1:]), np.dtype(like.dtype)
-        mode = _mode("decode(like", like.shape, format, "pass the examples' own shape")
+        mode = _mode("decode(like", like.shape, format, "pass the examples' own shape as `like`")
         out = np.empty((len(files), *row), np.uint8)
         for i, file in enumerate(files):
             try:
@@ -84,13 +84,14 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
                     pixels, found = np.asarray(image.convert(mode)), image.mode
             except (OSError, SyntaxError) as error:  # Pillow raises these for damaged files
                 raise ValueError(
-                    f"decode(files): file {i} is not a complete {format}; pass the files of encode."
+                    f"decode(files): file {i} is not a complete {format}; pass the files of encode unchanged."
                 ) from error
             # A WebP has three channels at least, and a fourth where a pixel is transparent.
             if pixels.shape[:2] != row[:2] or (format != "webp" and found != mode):
                 raise ValueError(
-                    f"decode(files): file {i} holds {pixels.shape[0]} x {pixels.shape[1]} pixels of kind {found}, like "
-                    f"has {row[0]} x {row[1]} of kind {mode}; pass the examples' own shape."
+                    f"decode(files): file {i} has {pixels.shape[0]} x {pixels.shape[1]} pixels in Pillow's mode "
+                    f"{found}, but `like` has {row[0]} x {row[1]} in mode {mode}. For `like`, pass the examples' own "
+                    "shape."
                 )
             out[i] = pixels.reshape(row)
         if dtype == np.uint8:
@@ -120,7 +121,10 @@ def token_codec(compressor: Literal["lzma", "zlib", "bz2"] = "lzma") -> Codec:
     def encode(examples: Any) -> list[bytes]:
         tokens = np.asarray(examples)
         if not np.issubdtype(tokens.dtype, np.integer):
-            raise ValueError(f"encode(examples of {tokens.dtype}): tokens must be integers; number the words first.")
+            raise ValueError(
+                f"encode(examples of {tokens.dtype}): tokens must be integers; number the words first, with a "
+                "tokenizer or a vocabulary."
+            )
         if not tokens.size:
             return []
         least = min(int(tokens.min()), 0)  # padding may be -1
@@ -133,7 +137,10 @@ def token_codec(compressor: Literal["lzma", "zlib", "bz2"] = "lzma") -> Codec:
         if not len(files):
             return np.empty((0, *row), dtype)
         if len(files) != 1:
-            raise ValueError(f"decode({len(files)} files): one stream holds all of a client's; decode each by itself.")
+            raise ValueError(
+                f"decode({len(files)} files): token_codec stores all tokens of a client in one file, and decodes one "
+                "file at a time. For several files, decode each by itself."
+            )
         try:
             data = decompress(files[0])
             size, least = _HEADER.unpack_from(data)
@@ -142,11 +149,14 @@ def token_codec(compressor: Literal["lzma", "zlib", "bz2"] = "lzma") -> Codec:
             tokens = wide.astype(dtype).reshape(-1, *row)
         except (lzma.LZMAError, zlib.error, struct.error, OSError, EOFError, TypeError, ValueError) as error:
             raise ValueError(
-                f"decode(files): no {compressor} stream of whole rows {list(row)}; pass the files of encode, and a "
-                "`like` of the same rows."
+                f"decode(files): the file is not a valid {compressor} stream of whole rows of shape {list(row)}. Pass "
+                "the file that encode returned, and the original examples as `like`."
             ) from error
         if not np.array_equal(tokens.reshape(-1), wide):
-            raise ValueError(f"decode(like of {dtype}): the stream holds numbers beyond it; pass a wider dtype.")
+            raise ValueError(
+                f"decode(like of {dtype}): the file contains tokens that do not fit in {dtype}. Pass a `like` with a "
+                "wider integer dtype."
+            )
         return tokens
 
     return Codec(encode, decode)
@@ -188,9 +198,15 @@ def _image_options(format: str, quality: int | None) -> dict[str, Any]:
     if format not in _MODES:
         raise ValueError(f"image_codec(format={format!r}): it must be 'png', 'jpeg' or 'webp'.")
     if format == "png" and quality is not None:
-        raise ValueError(f"image_codec('png', quality={quality!r}): PNG loses nothing; leave quality out.")
+        raise ValueError(
+            f"image_codec('png', quality={quality!r}): PNG is lossless and has no quality setting, so leave quality "
+            "out."
+        )
     if format == "jpeg" and quality is None:
-        raise ValueError("image_codec('jpeg', quality=None): JPEG loses something; pass quality=75, or take 'png'.")
+        raise ValueError(
+            "image_codec('jpeg', quality=None): JPEG is lossy and needs a quality, so pass quality=75, for example. "
+            "For lossless compression, use 'png'."
+        )
     if quality is not None and not (_validate.is_whole(quality, 1) and quality <= 100):
         raise ValueError(
             f"image_codec(quality={quality!r}): quality must be a whole number from 1 to 100; 75 is usual."
@@ -205,8 +221,8 @@ def _mode(where: str, shape: Sequence[int], format: str, cure: str) -> str:
     modes, channels = _MODES[format], shape[3] if len(shape) == 4 else 1
     if len(shape) not in (3, 4) or channels not in modes or 0 in shape[1:]:
         raise ValueError(
-            f"{where} of shape {list(shape)}): {format} takes [n, rows, columns] or [n, rows, columns, channels] of "
-            f"{', '.join(map(str, modes))} channels; {cure}."
+            f"{where} of shape {list(shape)}): {format} needs images of shape [n, rows, columns] or [n, rows, columns, "
+            f"channels], with {' or '.join(map(str, modes))} channels; {cure}."
         )
     return modes[channels]
 
@@ -216,8 +232,14 @@ def _pixels(images: np.ndarray, format: str) -> np.ndarray:
     _mode("encode(examples", images.shape, format, "reshape them")
     if images.dtype != np.uint8:
         if not jnp.issubdtype(images.dtype, jnp.floating):
-            raise ValueError(f"encode(examples of {images.dtype}): images must be uint8, or floats in [0, 1].")
+            raise ValueError(
+                f"encode(examples of {images.dtype}): images must be uint8, or floats in [0, 1]. Convert the images "
+                "first."
+            )
         if not np.all((images >= 0) & (images <= 1)):
-            raise ValueError("encode(examples): floats must lie in [0, 1]; rescale them, or take off the mean later.")
+            raise ValueError(
+                "encode(examples): float pixels must lie in [0, 1]. Rescale the images, or encode them before you "
+                "normalise them."
+            )
         images = np.round(images.astype(np.float64) * 255).astype(np.uint8)
     return images[..., 0] if images.ndim == 4 and images.shape[3] == 1 else images

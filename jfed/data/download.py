@@ -48,7 +48,7 @@ def fetch(source: Source, target: Path) -> None:
         try:
             return _fetch(url, source, target)
         except (ConnectionError, ValueError) as error:
-            print(f"{error} Next address:", file=sys.stderr)
+            print(f"{error} Trying the next address.", file=sys.stderr)
     _fetch(last, source, target)
 
 
@@ -64,11 +64,11 @@ def _fetch(url: str, source: Source, target: Path) -> None:
                     file.write(block)
                     digest.update(inflate.decompress(block) if inflate else block)
         except zlib.error as error:
-            raise ValueError(f"{url}: the download is not a gzip file ({error}); try again later.") from error
+            raise ValueError(f"{url}: the download is not a gzip file ({error}). Try again later.") from error
         if source.checksum is not None and digest.hexdigest() != source.checksum:
             raise ValueError(
-                f"{url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}; "
-                "nothing was kept. Try again later, or place a good copy yourself."
+                f"{url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}, so "
+                f"nothing was kept. Try again later, or put an intact copy in {target.parent}."
             )
         partial.chmod(0o644)
         partial.replace(target)
@@ -92,7 +92,9 @@ def _blocks(url: str) -> Iterator[bytes]:
             if done < total:
                 raise ConnectionError(f"it ended after {done} of {total} bytes")
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
-        raise ConnectionError(f"{url}: cannot be fetched ({error}); try again later, or fetch it by hand.") from error
+        raise ConnectionError(
+            f"{url}: cannot be fetched ({error}). Try again later, or download the file by hand."
+        ) from error
 
 
 def with_progress(items: Iterable[Item], count: int, what: str) -> Iterator[Item]:
@@ -133,7 +135,9 @@ def fetch_members(source: Source, folder: Path, wanted: Callable[[str], bool]) -
                     with open_member() as member, open(unpacked / name, "wb") as file:
                         shutil.copyfileobj(member, file)
         except (tarfile.TarError, zipfile.BadZipFile, EOFError, zlib.error) as error:
-            raise ValueError(f"{source.url}: the archive is damaged ({error}).") from error
+            raise ValueError(
+                f"{source.url}: the downloaded archive is damaged ({error}). Try the download again later."
+            ) from error
         for path in unpacked.iterdir():
             path.replace(folder / path.name)
 

@@ -65,20 +65,24 @@ def read_leaf(path: str | os.PathLike) -> tuple[Population, list[str]]:
         files = sorted(file for file in found if file.with_suffix("") not in found)  # "a.json.gz" beside "a.json"
     if not files:
         raise FileNotFoundError(
-            f"read_leaf({str(path)!r}): the folder holds no *.json; name LEAF's train or test folder."
+            f"read_leaf({str(path)!r}): the folder contains no .json file. Give the train folder or the test folder of "
+            "a LEAF data set."
         )
     clients: dict[str, Mapping[str, Any]] = {}
     for file in files:
         for user, features in _leaf_users(file):
             if user in clients:
                 raise ValueError(
-                    f"{file}: user {user!r} occurs twice; remove copies of files, and read train and test separately."
+                    f"{file}: user {user!r} occurs twice. Remove duplicate files from the folder, and read the train "
+                    "and test files with separate calls."
                 )
             clients[user] = features
     population, names = join(path, clients.items())
     x, y = (np.asarray(population.examples[key]) for key in ("x", "y"))
     if _quoted_numbers(x) is not None:
-        raise ValueError(f"{path}: `x` holds numbers written as text; write them without quotes.")
+        raise ValueError(
+            f"{path}: `x` holds numbers written as text. Write the numbers without quotes in the JSON file."
+        )
     if (quoted := _quoted_numbers(y)) is not None:
         is_whole = np.all(quoted == np.round(quoted)) and np.abs(quoted).max() < 2**53
         y = column(f"{path}: y", quoted.astype(np.int64) if is_whole else quoted)
@@ -106,23 +110,31 @@ def _leaf_users(file: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
     users, counts, data = content.get("users"), content.get("num_samples"), content.get("user_data")
     if not (isinstance(users, list) and isinstance(counts, list) and isinstance(data, dict)):
         raise ValueError(
-            f"{file}: is not LEAF's JSON; it needs the lists `users` and `num_samples` and the dict `user_data`."
+            f"{file}: the file is not LEAF's JSON format. It must contain the lists `users` and `num_samples` and the "
+            "dict `user_data`."
         )
     if len(users) != len(counts):
-        raise ValueError(f"{file}: lists {len(users)} users but {len(counts)} numbers of samples; write it again.")
+        raise ValueError(
+            f"{file}: the file lists {len(users)} users but {len(counts)} entries in `num_samples`. Give `num_samples` "
+            "one entry for each user."
+        )
     for user in users:
         user = str(user)  # Python writes numbers as they are in a list, and as text where they name an entry
         features = data.get(user)
         if not isinstance(features, dict) or not all(isinstance(features.get(key), list) for key in ("x", "y")):
-            raise ValueError(f"{file}: user {user!r} has no lists `x` and `y` in `user_data`; spell it alike there.")
+            raise ValueError(
+                f"{file}: user {user!r} has no lists `x` and `y` in `user_data`. Add both lists there, under the same "
+                "user name as in `users`."
+            )
         if len(features["x"]) != len(features["y"]):
             raise ValueError(
-                f"{file}: user {user!r} has {len(features['x'])} `x` but {len(features['y'])} `y`; write it again."
+                f"{file}: user {user!r} has {len(features['x'])} `x` but {len(features['y'])} `y` entries. Correct the "
+                "file so that each input has one label."
             )
         if any(isinstance(y, dict) for y in features["y"][:1]):
             raise ValueError(
-                f"{file}: user {user!r} has dicts for `y`, as in LEAF's Reddit, which read_leaf cannot read; cut its "
-                "token lists into arrays of one length and pass them to from_clients."
+                f"{file}: user {user!r} has dicts for `y`, as in LEAF's Reddit, which read_leaf cannot read. Load the "
+                "JSON yourself, cut the token lists into arrays of one length, and pass these to data.from_clients."
             )
         yield user, {"x": features["x"], "y": features["y"]}
 
@@ -167,26 +179,40 @@ def h5_clients(
     except ImportError as error:
         raise ImportError('read_h5 needs h5py; install it with: pip install "jfed[h5]"') from error
     if not path.is_file():
-        raise FileNotFoundError(f"read_h5({str(path)!r}): there is no such file.")
+        raise FileNotFoundError(
+            f"read_h5({str(path)!r}): there is no such file. Give the path of an HDF5 file of TensorFlow Federated."
+        )
 
     def member(group: Any, name: str, kind: type) -> Any:
         # An external link would open whatever file it names.
         if not isinstance(group.get(name, getlink=True), h5py.HardLink) or not isinstance(group[name], kind):
-            raise ValueError(f"{path}: {group.name}/{name} is not a {kind.__name__.lower()} of this file.")
+            raise ValueError(
+                f"{path}: {group.name}/{name} is not a {kind.__name__.lower()} of this file, and links are not "
+                "followed. Store each client as a group in `examples`, with one dataset for each feature."
+            )
         return group[name]
 
     def read(dataset: Any) -> np.ndarray:
         if dataset.external or dataset.is_virtual:
-            raise ValueError(f"{path}: {dataset.name} keeps its data in another file, which is not followed.")
+            raise ValueError(
+                f"{path}: {dataset.name} keeps its data in another file, which jfed does not open for safety. Copy the "
+                "data into this HDF5 file."
+            )
         nonlocal left  # bytes that all datasets together may still take: several may share stored data
         left -= left + 1 if dataset.size is None else dataset.nbytes
         if left < 0:
-            raise ValueError(f"{path}: {dataset.name} declares more than the file can hold.")
+            raise ValueError(
+                f"{path}: {dataset.name} declares a size that is more than the file can hold, so the file is probably "
+                "damaged. Download or export the file again."
+            )
         return dataset[()]
 
     def clients(file: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
         if "examples" not in file:
-            raise ValueError(f"{path}: has no group `examples`; it is not TFF's HDF5.")
+            raise ValueError(
+                f"{path}: the file has no group `examples`, so it is not in the HDF5 format of TensorFlow Federated. "
+                "Give a file with one group for each client in `examples`."
+            )
         examples = member(file, "examples", h5py.Group)
         for name in choose(sorted(examples)):
             group = member(examples, name, h5py.Group)
@@ -199,4 +225,7 @@ def h5_clients(
             with h5py.File(plain, "r") as file:
                 return join(path, clients(file))
         except (OSError, RuntimeError, KeyError) as error:
-            raise ValueError(f"{path}: HDF5 cannot read it ({error}).") from error
+            raise ValueError(
+                f"{path}: HDF5 cannot read it ({error}). The file is damaged or has another format, so download or "
+                "export it again."
+            ) from error

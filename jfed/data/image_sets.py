@@ -166,7 +166,7 @@ def femnist(
 
     def choose(names: list[str]) -> list[str]:
         if len(names) != version.writers:
-            raise ValueError(f"it has {len(names)} writers, not the set's {version.writers}")
+            raise ValueError(f"it has {len(names)} writers, while the complete data set has {version.writers}")
         return [names[i] for i in chosen]
 
     def read(place: Path) -> Images | None:
@@ -186,7 +186,9 @@ def femnist(
 
 def _check_rows(found: tuple[int, int], rows: tuple[int, int]) -> None:
     if found != rows:
-        raise ValueError(f"it has {found[0]} and {found[1]} images, not the set's {rows[0]} and {rows[1]}")
+        raise ValueError(
+            f"it has {found[0]} and {found[1]} images, not the set's {rows[0]} and {rows[1]}, for training and testing"
+        )
 
 
 def _tiny_archive(path: Path) -> Listing:
@@ -208,7 +210,7 @@ def _tiny_archive(path: Path) -> Listing:
 
             return Listing(examples(train), examples(test), classes, [], [])
     except (zipfile.BadZipFile, zlib.error, EOFError, KeyError) as error:
-        raise ValueError(f"{path.name} is damaged or not the set's archive ({error})") from error
+        raise ValueError(f"{path.name} is damaged or is not the Tiny-ImageNet archive ({error})") from error
 
 
 def _svhn_part(path: Path) -> Split:
@@ -221,7 +223,10 @@ def _svhn_part(path: Path) -> Split:
         except Exception as error:  # scipy raises errors of many types for a damaged file
             raise ValueError(f"{path.name} is damaged ({type(error).__name__}: {error})") from error
     if x.dtype != np.uint8 or x.shape != (32, 32, 3, len(y)) or not np.isin(y, range(11)).all():
-        raise ValueError(f"{path.name} does not hold X, uint8 [32, 32, 3, E], and E labels y up to 10")
+        raise ValueError(
+            f"{path.name} is not an SVHN file, which has uint8 images X of shape [32, 32, 3, n] and n labels y from 0 "
+            "to 10"
+        )
     return {"x": np.ascontiguousarray(x.transpose(3, 0, 1, 2)), "y": y.astype(np.int32) % 10}
 
 
@@ -229,11 +234,17 @@ def _chosen_writers(count: int, writers: int | None, key: jax.Array | None) -> n
     """The numbers of the writers to read, in rising order."""
     if writers is None:
         if key is not None:
-            raise ValueError("femnist(key=...): the key draws writers; give their number, as in writers=200.")
+            raise ValueError(
+                "femnist(key=...): the key is used only to sample writers at random. Give their number too, as in "
+                "writers=200, or leave out key."
+            )
         return np.arange(count)
-    _validate.at_least_one("femnist", "writers", writers, "leave it out to read all")
+    _validate.at_least_one("femnist", "writers", writers, "leave it out to read all writers")
     if writers > count:
-        raise ValueError(f"femnist(writers={writers}): the set has {count} writers; leave it out to read all.")
+        raise ValueError(
+            f"femnist(writers={writers}): the data set has only {count} writers. Give at most {count}, or leave out "
+            "writers to read all."
+        )
     if key is None:
         return np.arange(writers)
     return np.sort(_checks.numpy_generator("femnist", key).permutation(count)[:writers])

@@ -191,7 +191,7 @@ def read_images(
     ['photo', 'sketch'] ['cat', 'dog'] [2 1] (3, 8, 8, 3)
     """
     if side is not None:
-        _validate.at_least_one("read_images", "side", side, "32 is CIFAR's")
+        _validate.at_least_one("read_images", "side", side, "it is the image size in pixels, such as 32 for CIFAR")
     if channels is not None and not (_validate.is_whole(channels) and channels in (1, 3)):
         raise ValueError(f"read_images(channels={channels!r}): channels must be 1 for grey or 3 for colour.")
     if bits is not None and not (_validate.is_whole(bits) and 8 <= bits <= 16):
@@ -206,7 +206,7 @@ def read_images(
         )
     path: Any = "The data set" if is_loaded else _files.located(source)
     if not is_loaded and not path.exists():
-        raise FileNotFoundError(f"read_images({str(path)!r}): there is no such folder or file.")
+        raise FileNotFoundError(f"read_images({str(path)!r}): there is no such folder or file. Correct the path.")
     parts = Parts(train, test, validation)
     for_files = {"layout": layout, "labels": labels, "part": part, "masks": masks}
 
@@ -215,7 +215,7 @@ def read_images(
         _sources.refuse(path, "PFLlib's files", **for_files, **parts._asdict(), **others)
         return _of_pfllib(path, side, channels)
     if is_loaded or _hugging_face.is_saved(path):
-        _sources.refuse(path, "columns of Hugging Face", **for_files)
+        _sources.refuse(path, "a Hugging Face data set", **for_files)
         splits = _hugging_face.splits(source if is_loaded else _hugging_face.opened(path))
         listing = _parquet.listing_of_loaded(path, splits, _columns(path, image, label, client), parts)
     elif files := _parquet_files(path):
@@ -296,14 +296,20 @@ def _validation(examples: Sequence[Example], decoding: _Decoding) -> Split | Pop
     pictures = [example.picture for example in examples]
     x, _, frames = _pixels.decode(pictures, decoding.side, decoding.shape[-1], decoding.bits)
     if x.shape[1:] != decoding.shape:
-        raise ValueError(f"{pictures[0].name}: has another size than the training images; give side= to resize all.")
+        raise ValueError(
+            f"{pictures[0].name}: this validation image has a different size than the training images; give side= to "
+            "resize all images to one size."
+        )
     y, _ = _labels(examples, frames, decoding)
     return _labelled(examples, x, y, decoding)
 
 
 def _columns(where: Any, image: str | None, label: Any, client: str | None) -> _parquet.Columns:
     if not isinstance(label, str | None):
-        raise ValueError(f"{where}: one of its columns has the classes; name it by label=.")
+        raise ValueError(
+            f"{where}: for a Parquet file or a Hugging Face data set, label must be a single column name. Give the "
+            "name of the column of classes as label=."
+        )
     return _parquet.Columns(image, label, client)
 
 
@@ -312,7 +318,10 @@ def _parquet_files(path: Path) -> list[Path]:
         return _parquet.files_in(path)
     with _files.opened(path) as file:  # refuses archives
         if path.suffix != ".parquet" and file.read(4) != b"PAR1":
-            raise ValueError(f"{path}: is no Parquet file; name the folder that holds the whole data set.")
+            raise ValueError(
+                f"{path}: this is a single file, but not a Parquet file. Give the folder that contains the whole data "
+                "set."
+            )
     return [path]
 
 
@@ -320,7 +329,10 @@ def _of_pfllib(folder: Path, side: int | None, channels: int | None) -> Images:
     train, test = pfllib.read_bytes(folder, side, channels)
     largest = max(int(np.asarray(part.examples["y"]).max(initial=0)) for part in (train, test) if part is not None)
     if largest >= _parquet.MOST_CLASSES:
-        raise ValueError(f"{folder}: its labels go up to {largest}; count classes from 0, or use data.read_pfllib.")
+        raise ValueError(
+            f"{folder}: its labels go up to {largest}, which is too large for a class number. Relabel the data to "
+            "count classes from 0, or read it with data.read_pfllib."
+        )
     classes = [str(number) for number in range(largest + 1)]
     images = Images(train, test, classes, [str(number) for number in range(len(train.size))])
     images.parts = (Part("train", "train", int(train.size.sum())),)

@@ -51,7 +51,7 @@ def shakespeare(
     cure = "a role needs a speech to train on and one to test on"
     _validate.whole_number("shakespeare", "min_speeches", min_speeches, cure, low=2)
     if not 0 < test_fraction < 1:
-        raise ValueError(f"shakespeare(test_fraction={test_fraction}): must lie in (0, 1); 0.2 is usual.")
+        raise ValueError(f"shakespeare(test_fraction={test_fraction}): test_fraction must lie in (0, 1); 0.2 is usual.")
     roles = _roles()
     # Taken from all roles, so that symbols do not depend on `min_speeches`.
     vocabulary = "".join(sorted(set().union("\n", *(speech for *_, own in roles for speech in own))))
@@ -67,7 +67,10 @@ def shakespeare(
             text = "".join(speech + "\n" for speech in chosen).encode("ascii")
             part.append(_windows(number[np.frombuffer(text, np.uint8)], window))
     if not parts[0]:
-        raise ValueError(f"shakespeare(min_speeches={min_speeches}): no role has so many; 2 keeps 1,125 roles.")
+        raise ValueError(
+            f"shakespeare(min_speeches={min_speeches}): no role has that many speeches. Lower min_speeches; the "
+            "default of 2 keeps 1,125 roles."
+        )
     return from_clients(parts[0]), from_clients(parts[1]), vocabulary
 
 
@@ -81,7 +84,7 @@ def speeches(*, roles: int | None = None) -> list[dict[str, str]]:
     (20, 'HAMLET in hamlet')
     """
     if roles is not None:
-        _validate.at_least_one("speeches", "roles", roles, "leave it out to keep all")
+        _validate.at_least_one("speeches", "roles", roles, "leave it out to keep all roles")
     chosen = sorted(_roles(), key=lambda role: -sum(map(len, role[2])))[:roles]
     return [{"play": play, "role": f"{role} in {play}", "text": text} for play, role, own in chosen for text in own]
 

@@ -74,7 +74,9 @@ def similarity(key: jax.Array, labels: Any, *, num_clients: int, similarity: flo
     [0, 0, 0, 1, 1, 1]
     """
     labels = _classes("similarity", labels)
-    _validate.within("similarity", "similarity", similarity, 0.0, 1.0, "0 is sorted by label, 1 is IID")
+    _validate.within(
+        "similarity", "similarity", similarity, 0.0, 1.0, "0 splits the data sorted by label, and 1 gives IID clients"
+    )
     _check("similarity", labels.size, num_clients, 1, None)
     rng = numpy_generator("similarity", key)
     shuffled = rng.permutation(labels.size)
@@ -127,12 +129,14 @@ def classes(
     _, label, count = np.unique(labels, return_inverse=True, return_counts=True)
     if classes_per_client > count.size:
         raise ValueError(
-            f"classes(classes_per_client={classes_per_client}): there are only {count.size} labels; ask for fewer."
+            f"classes(classes_per_client={classes_per_client}): there are only {count.size} labels; ask for fewer "
+            f"classes per client, at most {count.size}."
         )
     if num_clients * classes_per_client < count.size:
         raise ValueError(
-            f"classes(num_clients={num_clients}, classes_per_client={classes_per_client}): {count.size} labels need as "
-            "many owners; use more clients or more classes for each."
+            f"classes(num_clients={num_clients}, classes_per_client={classes_per_client}): each of the {count.size} "
+            f"labels needs a client, so num_clients * classes_per_client must be at least {count.size}. Raise "
+            "num_clients or classes_per_client."
         )
     rng = numpy_generator("classes", key)
     on_former_draw = _label_owners.ON_FORMER_DRAW.get()
@@ -164,7 +168,7 @@ def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, mi
     True
     """
     labels = _classes("dirichlet", labels)
-    _validate.positive("dirichlet", "alpha", alpha, "0.5 is usual, smaller is more skewed")
+    _validate.positive("dirichlet", "alpha", alpha, "0.5 is usual, and a smaller alpha gives more label skew")
     _check("dirichlet", labels.size, num_clients, min_size)
     rng = numpy_generator("dirichlet", key)
     _, label, count = np.unique(labels, return_inverse=True, return_counts=True)
@@ -198,7 +202,7 @@ def dirichlet_capped(key: jax.Array, labels: Any, *, num_clients: int, alpha: fl
     [100, 100, 100, 100]
     """
     labels = _classes("dirichlet_capped", labels)
-    _validate.positive("dirichlet_capped", "alpha", alpha, "0.5 is usual, smaller is more skewed")
+    _validate.positive("dirichlet_capped", "alpha", alpha, "0.5 is usual, and a smaller alpha gives more label skew")
     _check("dirichlet_capped", labels.size, num_clients, min_size)
     rng = numpy_generator("dirichlet_capped", key)
     place, count = _sorted_by_class(rng, labels)
@@ -225,7 +229,9 @@ def dirichlet_equal(key: jax.Array, labels: Any, *, num_clients: int, alpha: flo
     [34, 33, 33]
     """
     labels = _classes("dirichlet_equal", labels)
-    _validate.positive("dirichlet_equal", "alpha", alpha, "0.3 and 0.6 are usual, smaller is more skewed")
+    _validate.positive(
+        "dirichlet_equal", "alpha", alpha, "0.3 and 0.6 are usual, and a smaller alpha gives more label skew"
+    )
     _check("dirichlet_equal", labels.size, num_clients, 1, None)
     rng = numpy_generator("dirichlet_equal", key)
     place, count = _sorted_by_class(rng, labels)
@@ -242,7 +248,7 @@ def quantity_lognormal(
     >>> np.bincount(quantity_lognormal(jax.random.key(0), 100, num_clients=4, sigma=0.0)).tolist()
     [25, 25, 25, 25]
     """
-    _validate.at_least_zero("quantity_lognormal", "sigma", sigma, "0 is IID, 1 is usual")
+    _validate.at_least_zero("quantity_lognormal", "sigma", sigma, "0 gives clients of equal size, and 1 is usual")
     _check("quantity_lognormal", num_examples, num_clients, min_size)
     rng = numpy_generator("quantity_lognormal", key)
     return _by_weight(rng, rng.standard_normal(num_clients), float(sigma), num_examples, min_size)
@@ -259,7 +265,7 @@ def quantity_power_law(
     >>> sorted(np.bincount(quantity_power_law(jax.random.key(0), 110, num_clients=3, exponent=1.0)).tolist())
     [20, 30, 60]
     """
-    _validate.at_least_zero("quantity_power_law", "exponent", exponent, "0 is IID, 1 is usual")
+    _validate.at_least_zero("quantity_power_law", "exponent", exponent, "0 gives clients of equal size, and 1 is usual")
     _check("quantity_power_law", num_examples, num_clients, min_size)
     rng = numpy_generator("quantity_power_law", key)
     return _by_weight(rng, -np.log(1 + rng.permutation(num_clients)), float(exponent), num_examples, min_size)
@@ -280,13 +286,17 @@ def natural(ids: Iterable[Hashable], names: Sequence[Hashable] = ()) -> tuple[np
     """
     number = {name: i for i, name in enumerate(_labels.ids("natural(names)", names))}
     if len(number) < len(names):
-        raise ValueError(f"natural(names): {len(names)} names hold only {len(number)} different ones; pass each once.")
+        raise ValueError(
+            f"natural(names): the {len(names)} names hold only {len(number)} different values. Remove the duplicates "
+            "from names."
+        )
     rows, again = None, slice(None)
     if hasattr(ids, "__array__"):
         array = unmasked("natural(ids)", np.asanyarray(ids))
         if array.ndim != 1:
             raise ValueError(
-                f"natural(ids={array.dtype}{list(array.shape)}): ids must have shape [E]; flatten them first."
+                f"natural(ids={array.dtype}{list(array.shape)}): ids must have shape [E], with one id for each "
+                "example. Flatten the array first."
             )
         if array.dtype.kind != "O":  # numpy sorts where a dict would hash millions of Python objects
             values, first, code = np.unique(array, return_index=True, return_inverse=True)
@@ -303,19 +313,19 @@ def natural(ids: Iterable[Hashable], names: Sequence[Hashable] = ()) -> tuple[np
 
 def _classes(where: str, labels: Any) -> np.ndarray:
     if isinstance(labels, dict):
-        raise ValueError(f'{where}(labels=dict): it takes the labels alone; pass examples["y"].')
+        raise ValueError(f'{where}(labels=dict): it needs only the array of labels, so pass examples["y"].')
     labels = as_array(f"{where}(labels)", labels)
     if labels.ndim != 1 or not np.issubdtype(labels.dtype, np.integer):
-        cure = "take labels.argmax(1) of one-hot rows, labels[:, 0] of a column" if labels.ndim == 2 else ""
+        cure = "use labels.argmax(1) of one-hot rows, or labels[:, 0] of a column" if labels.ndim == 2 else ""
         raise ValueError(
             f"{where}(labels={labels.dtype}{list(labels.shape)}): labels must be integers of shape [E]; "
-            f"{cure or 'number other kinds with partition.natural'}."
+            f"{cure or 'convert text or float labels to integers with partition.natural'}."
         )
     labels = native(unmasked(f"{where}(labels)", labels))
     if (missing := labels == _labels.NO_LABEL).any():
         raise ValueError(
-            f"{where}(labels): row {np.argmax(missing)} has none, but {_labels.NO_LABEL}; assign such rows apart, with "
-            "partition.iid."
+            f"{where}(labels): row {np.argmax(missing)} is unlabelled (its label is {_labels.NO_LABEL}), so it cannot "
+            "be assigned by class. Partition the unlabelled rows separately, with partition.iid."
         )
     return labels
 
@@ -327,14 +337,14 @@ def _sorted_by_class(rng: np.random.Generator, labels: np.ndarray) -> tuple[np.n
 
 
 def _check(where: str, num_examples: int, num_clients: int, each: int, name: str | None = "min_size") -> None:
-    _validate.at_least_one(where, "num_examples", num_examples, "there must be rows to assign")
+    _validate.at_least_one(where, "num_examples", num_examples, "give a data set with at least one example")
     _validate.at_least_one(where, "num_clients", num_clients, "100 is usual")
     _validate.whole_number(where, str(name), each, "1 is usual")
     if num_clients * each > num_examples:
         what = f"{name}={each}, " if name else ""
         raise ValueError(
-            f"{where}({what}num_clients={num_clients}): {num_clients} clients of at least {each} make more than the "
-            f"{num_examples} rows there are; use fewer clients{f' or a smaller {name}' if each > 1 else ''}."
+            f"{where}({what}num_clients={num_clients}): {num_clients} clients of at least {each} row(s) each need more "
+            f"than the {num_examples} rows of the data; use fewer clients{f' or a smaller {name}' if each > 1 else ''}."
         )
 
 

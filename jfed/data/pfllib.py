@@ -76,7 +76,10 @@ def read_bytes(folder: Path, side: int | None, channels: int | None) -> tuple[Po
 
     def convert(path: Path, x: np.ndarray) -> np.ndarray:
         if x.ndim != 4 or x.shape[-1] not in (1, 3):
-            raise NoPixelsError(f"{path}: x is no stack of grey or colour images; read the set by data.read_pfllib.")
+            raise NoPixelsError(
+                f"{path}: x does not contain grey or colour images. Read this data set with data.read_pfllib, which "
+                "accepts any array."
+            )
         for black, white in ranges:
             exact = (x.astype(np.float32) - black) * (255 / (white - black))
             rounded = np.rint(exact).clip(0, 255)
@@ -85,8 +88,9 @@ def read_bytes(folder: Path, side: int | None, channels: int | None) -> tuple[Po
                     ranges[:] = [(black, white)]  # all clients must be normalised alike
                 return _pixels.resized(rounded.astype(np.uint8), side, channels)
         raise NoPixelsError(
-            f"{path}: x, from {x.min():.3g} to {x.max():.3g}, is not bytes scaled to {' or '.join(map(str, ranges))}; "
-            "data.read_pfllib returns the values as they are."
+            f"{path}: x, from {x.min():.3g} to {x.max():.3g}, is not bytes (8-bit pixels) scaled to "
+            f"{' or '.join(map(str, ranges))}, so the images cannot be restored. Use data.read_pfllib, which returns "
+            "the values as they are."
         )
 
     return _read(folder, convert)
@@ -100,7 +104,8 @@ def _read(folder: Path, convert: Callable[[Path, np.ndarray], np.ndarray]) -> tu
         missing = next((number for number in range(count) if number not in numbers), None)
         if missing is not None:
             raise FileNotFoundError(
-                f"{folder / name}: has no {missing}.npz; name the folder that PFLlib generated, or generate it again."
+                f"{folder / name}: the file {missing}.npz of client {missing} is missing. Give the data set folder "
+                "that PFLlib generated, with train/ and test/ in it, or generate the data set again."
             )
         clients = []
         for number in download.with_progress(range(count), count, f"clients of {name} read"):
@@ -141,10 +146,11 @@ def _client(path: Path) -> Split:
         x, length = _texts(examples["x"]) if has_texts else (_pickles.numbers(examples["x"]), None)
         y = _pickles.numbers(examples["y"])
         if y.shape != x.shape[:1] or np.any(y % 1 != 0) or np.any(y < 0):
-            raise ValueError("y must hold one class for each row of x")
+            raise ValueError("y must have one non-negative integer label for each row of x")
     except Exception as error:  # a damaged pickle can raise any error
         raise ValueError(
-            f"{path}: is no client of PFLlib with arrays of numbers, or is damaged ({type(error).__name__}: {error})."
+            f"{path}: this is not a PFLlib client file with numeric arrays x and y, or it is damaged "
+            f"({type(error).__name__}: {error}). Generate the data set again with PFLlib."
         ) from error
     x = x.transpose(0, 2, 3, 1) if x.ndim == 4 else x
     leaves = {"x": x, "y": y.astype(np.int64)} | ({} if length is None else {"length": length})

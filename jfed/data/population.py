@@ -54,7 +54,10 @@ def from_clients(
     [2 1]
     """
     if not len(clients):
-        raise ValueError("from_clients(clients=[]): there must be a client; pass one tree of arrays for each.")
+        raise ValueError(
+            "from_clients(clients=[]): there must be a client, but the list is empty. Pass a list with the examples "
+            "of each client, such as [{'x': x, 'y': y}, ...]."
+        )
     row = _checks.row_of("from_clients(clients[0])", clients[0])
     clients = [_named_columns.in_order_of(f"from_clients(clients[{i}])", clients[0], x) for i, x in enumerate(clients)]
     parts = [_checks.rows_like(f"from_clients(clients[{i}])", tree, row) for i, tree in enumerate(clients)]
@@ -86,12 +89,15 @@ def by_owner(
     """
     leaves = _checks.stored("by_owner", examples)
     rows = _checks.rows_of("by_owner", leaves)
-    _validate.has_value("by_owner", "owner", owner, "Give numbers of Python or numpy; the examples may be traced")
+    _validate.has_value(
+        "by_owner", "owner", owner, "Give owner as Python or numpy integers; only the examples may be traced"
+    )
     owner = _checks.as_array("by_owner(owner)", owner)
     if owner.shape != (rows,) or not np.issubdtype(owner.dtype, np.integer):
         raise ValueError(
-            f"by_owner(owner={owner.dtype}{list(owner.shape)}): owner must be integers of shape [{rows}], one a row; "
-            "take it from a partitioner, or from partition.natural for ids of other kinds."
+            f"by_owner(owner={owner.dtype}{list(owner.shape)}): owner must be integers of shape [{rows}], one client "
+            "id for each row. Use the result of a partitioner, or convert other ids, such as names, with "
+            "partition.natural."
         )
     owner = _checks.unmasked("by_owner(owner)", owner)
     # Signed, since -1 has a meaning; numbers that only uint64 can hold become the largest int64, which is out of range.
@@ -99,18 +105,22 @@ def by_owner(
     if num_clients is None:
         num_clients = int(owner.max(initial=-1)) + 1
         if num_clients == 0:
-            raise ValueError("by_owner(owner): every row is left out; give at least one row an owner of 0 or more.")
+            raise ValueError(
+                "by_owner(owner): every row is left out, because no owner is a client id of 0 or more. Assign at least "
+                "one row to a client."
+            )
         if num_clients > (2**31 - 1 if allow_empty else rows):
             raise ValueError(
-                f"by_owner(owner={num_clients - 1}): {rows} rows are too few for so many clients; renumber the owners "
-                "with partition.natural."
+                f"by_owner(owner={num_clients - 1}): {rows} rows are too few for the {num_clients} clients that this "
+                "largest client id implies. Renumber the client ids from 0 with partition.natural."
             )
-    _validate.at_least_one("by_owner", "num_clients", num_clients, "leave it out to count the owners")
+    _validate.at_least_one("by_owner", "num_clients", num_clients, "leave it out to infer it from owner")
     bad = np.flatnonzero((owner < -1) | (owner >= num_clients))
     if bad.size:
         raise ValueError(
-            f"by_owner(owner={int(owner[bad[0]])} at row {int(bad[0])}): an owner must lie in [0, {num_clients}), or "
-            "be -1 to leave the row out; raise num_clients or renumber with partition.natural."
+            f"by_owner(owner={int(owner[bad[0]])} at row {int(bad[0])}): an owner must be a client id in [0, "
+            f"{num_clients}), or -1 to leave the row out. Raise num_clients, or renumber the ids with "
+            "partition.natural."
         )
     size = np.bincount(owner[owner >= 0], minlength=num_clients)
     order = np.argsort(owner, kind="stable")[rows - int(size.sum()) :]  # the -1s sort first
@@ -133,15 +143,19 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     >>> print(train.size, test.size)
     [8 1] [2 0]
     """
-    _validate.has_value("split", "fraction", fraction, "Give a number, and split once for each fraction")
+    _validate.has_value("split", "fraction", fraction, "Give a Python float, and call split once for each fraction")
     if not 0 < fraction < 1:
         raise ValueError(
-            f"split(fraction={fraction}): fraction must lie in (0, 1); it is the share to train on, 0.9 is usual."
+            f"split(fraction={fraction}): fraction must lie in (0, 1). It is the fraction of each client's rows to "
+            "train on, and 0.9 is usual."
         )
     who, rows = _checks.owned_rows("split", population)
     start, size = np.asarray(population.start), np.asarray(population.size, np.int64)
     if not np.any(size >= 2):
-        raise ValueError("split(population): no client has two rows to split; split the rows before assigning them.")
+        raise ValueError(
+            "split(population): no client has two or more rows, so the test set would be empty. Split the examples "
+            "into train and test before you assign them to clients."
+        )
     # The small term keeps 0.29 * 100 = 28.999... at 29.
     kept = np.clip(np.floor(fraction * size + 1e-9), 1, np.maximum(size - 1, 1)).astype(np.int64)
     kept = np.minimum(kept, size)  # a client that was empty stays so
@@ -184,7 +198,8 @@ def owner(population: Population) -> np.ndarray:
     if np.any(lost := out[rows] != who):
         row = int(rows[np.argmax(lost)])
         raise ValueError(
-            f"owner(population): row {row} has more than one owner; give each client a copy of it with from_clients."
+            f"owner(population): row {row} has more than one owner, because the row ranges of clients overlap. Build "
+            "the population with data.from_clients, which gives each client its own copy."
         )
     return out
 
@@ -212,13 +227,15 @@ def align(*parts: tuple[Population, Sequence[str]]) -> tuple[Any, ...]:
         if len(own) != population.size.shape[0] or len(set(own)) != len(own):
             raise ValueError(
                 f"align(parts[{i}]): {population.size.shape[0]} clients have {len(own)} names, {len(set(own))} of them "
-                "different; pass each part as its reader returned it."
+                "different, but each client needs one unique name. Pass each pair (population, names) as its reader "
+                "returned it."
             )
         number, names = natural(list(own), names)
         numbers.append(number)
     if len(parts) > 1 and len(names) == sum(map(len, numbers)):
         raise ValueError(
-            f"align: none of the {len(names)} clients is in two parts; parts split by client need no alignment."
+            f"align: none of the {len(names)} clients is in two parts (such as train and test), so there is nothing to "
+            "align. If the splits are meant to have different clients, use them without align."
         )
     aligned = []
     for (population, _), number in zip(parts, numbers, strict=True):
@@ -238,7 +255,9 @@ def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -
     >>> few_of_each(jax.random.key(0), rows, each=2)["y"].tolist()
     [0, 0, 1, 1]
     """
-    _validate.at_least_one("few_of_each", "each", each, "10 of each class are few")
+    _validate.at_least_one(
+        "few_of_each", "each", each, "it is the number of examples to draw from each class, such as 10"
+    )
     y = np.asarray(examples[label])
     with jax.ensure_compile_time_eval():
         order = np.asarray(jax.random.permutation(key, len(y)))
@@ -246,8 +265,8 @@ def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -
     rows = [order[y[order] == one][:each] for one in classes]
     if short := [i for i, found in enumerate(rows) if len(found) < each]:
         raise ValueError(
-            f"few_of_each(each={each}): class {classes[short[0]]} has {len(rows[short[0]])} examples; "
-            "ask for at most that many, or leave the class out."
+            f"few_of_each(each={each}): class {classes[short[0]]} has only {len(rows[short[0]])} examples. Lower "
+            "`each`, or remove this class from the examples."
         )
     return {name: _checks.on_host(values)[np.concatenate(rows)] for name, values in examples.items()}
 
@@ -271,7 +290,10 @@ def _build(
     rows = _checks.rows_of(where, leaves)
     size = _checks.sizes(where, size, allow_empty)
     if size.sum() != rows:
-        raise ValueError(f"{where}(size): sizes sum to {size.sum()} but there are {rows} rows; they must agree.")
+        raise ValueError(
+            f"{where}(size): the sizes sum to {size.sum()} but there are {rows} rows. Give each client's number of "
+            f"rows, so that the sizes sum to {rows}."
+        )
     _checks.check_finite(where, leaves, number)
     if num_classes is not None:
         y = _checks.leaf_named(f"{where}(label={label!r})", examples, label)

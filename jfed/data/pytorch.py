@@ -66,18 +66,22 @@ def from_torch(dataset: Any, *, channels_last: bool = False, item: Callable | No
                 first, most = _shapes(row), _most_items(row, count)
             if _shapes(row) != first:
                 raise ValueError(
-                    f"from_torch: item {sizes[client]} of data set {client} has the shapes {_shapes(row)}, and the "
-                    f"first item {first}. Resize or pad all to one size, by a transform or by item=."
+                    f"from_torch: item {sizes[client]} of data set {client} has the shapes {_shapes(row)}, but the "
+                    f"first item has {first}. Resize or pad all items to one shape, with a transform or with a "
+                    "function given as item=."
                 )
             if len(rows) >= most:
-                raise ValueError(f"from_torch: the data set has not ended after {most:,} items. Give a part of it.")
+                raise ValueError(
+                    f"from_torch: the data set has not ended after {most:,} items, which is the most that jfed reads "
+                    "into memory. Give a data set that yields fewer items."
+                )
             rows.append(row)
             sizes[client] += 1
         has_drawn = before != (torch.get_rng_state().tolist(), _torch.host_generators())
         if has_drawn or _changes(parts[0], rows, row_of):
             _warn_of_frozen_draws(parts)
     if not all(sizes):
-        raise ValueError(f"from_torch: data set {sizes.index(0)} has no items. Leave it out.")
+        raise ValueError(f"from_torch: data set {sizes.index(0)} has no items. Give only data sets that are not empty.")
     examples = jax.tree.map(lambda *leaves: np.stack(leaves), *rows)
     return population(examples, sizes) if _are_clients(dataset) else examples
 
@@ -102,7 +106,8 @@ def warn_of_classes(where: str, datasets: Sequence[Any]) -> None:
                 messages.DoubtfulData,
                 f"{where}: the class {name!r} has the label {seen[name]} in one data set, and {numbers[name]} in "
                 "another",
-                "Read the folder that holds them all by data.read_images, or align them by a target_transform",
+                "Read the parent folder of all the data sets with data.read_images, or make the labels agree with a "
+                "target_transform",
             )
             return
 
@@ -117,12 +122,15 @@ def _are_clients(given: Any) -> bool:
 def _check(dataset: Any) -> None:
     if _torch.is_a(dataset, "utils.data.DataLoader"):
         raise ValueError(
-            "from_torch: jfed draws the batches itself. Give loader.dataset, or a Subset of it if the loader has a "
-            "sampler that picks some items."
+            "from_torch: it needs a Dataset, not a DataLoader, because jfed makes the batches itself. Give "
+            "loader.dataset, or a Subset of it if the loader's sampler picks only some items."
         )
     has_items = hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")
     if isinstance(dataset, str | Mapping) or not (has_items or _is_stream(dataset)):
-        raise ValueError(f"from_torch({type(dataset).__name__}): give a Dataset with a length, or a list of them.")
+        raise ValueError(
+            f"from_torch({type(dataset).__name__}): this is not a PyTorch data set. Give a torch.utils.data.Dataset "
+            "with __len__ and __getitem__, or a list with one for each client."
+        )
 
 
 def _is_stream(dataset: Any) -> bool:
@@ -138,8 +146,8 @@ def _row(item: Any, channels_last: bool) -> Tree:
         parts = item if isinstance(item, tuple | list) else [item]
         if len(parts) > 2:
             raise ValueError(
-                f"from_torch: an item has {len(parts)} parts. Say which are input and label, as in item=lambda item: "
-                "item[:2]."
+                f"from_torch: an item of the data set has {len(parts)} parts, but jfed expects (input, label). Select "
+                "these two with item=, as in item=lambda item: item[:2]."
             )
         item = dict(zip("xy", parts, strict=False))
     row = _arrays(item)
@@ -156,7 +164,10 @@ def _arrays(value: Any) -> Tree:
         return tuple(map(_arrays, value))
     x = np.moveaxis(np.atleast_3d(np.array(value)), -1, 0) if isinstance(value, Image.Image) else _torch.array(value)
     if x.dtype.kind in "OSU":
-        raise ValueError(f"from_torch: an item holds a {type(value).__name__}. Drop it or make it a number, by item=.")
+        raise ValueError(
+            f"from_torch: an item holds a {type(value).__name__}, which is not numeric. Give a function as item= that "
+            "drops this value or converts it to a number."
+        )
     return x
 
 
@@ -170,8 +181,8 @@ def _most_items(row: Tree, count: int | None) -> int:
         return min(int(min(room, _LARGEST_STREAM) // each), _LONGEST_STREAM)
     if count * each > room:
         raise ValueError(
-            f"from_torch: {count:,} items take {count * each / 1e9:.1f} GB, more than half of the free memory. Keep "
-            "images as bytes, or load each client when it trains, by data.from_loader."
+            f"from_torch: {count:,} items need {count * each / 1e9:.1f} GB, more than half of the free memory. Keep "
+            "images as uint8, or use data.from_loader, which loads each client only when it trains."
         )
     return count
 
@@ -199,8 +210,8 @@ def replacements(holders: Sequence[Any]) -> str:
 def _warn_of_frozen_draws(parts: Sequence[Any]) -> None:
     messages.warn(
         messages.DoubtfulData,
-        "from_torch: the data set draws at random, and each item keeps its first draw in all epochs",
-        "Remove its random transforms, read it with channels_last=True, and give local.sgd or compare an `augment`, "
+        "from_torch: the data set is random but is read only once, so each item keeps its first draw in all epochs",
+        "Remove its random transforms, read it with channels_last=True, and pass `augment` to local.sgd or compare, "
         f"such as {replacements(parts)}",
     )
 

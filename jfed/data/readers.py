@@ -55,22 +55,37 @@ def read_idx(path: str | os.PathLike) -> np.ndarray:
         most = path.stat().st_size * (1 if isinstance(file, io.BufferedReader) else MOST_EXPANSION)
         head = file.read(4)
         if len(head) < 4 or head[:2] != b"\0\0" or head[2] not in _IDX_TYPES or not 1 <= head[3] <= 8:
-            raise ValueError(f"{path}: is not an IDX file; its first bytes are {head.hex(' ') or 'missing'}.")
+            raise ValueError(
+                f"{path}: this is not an IDX file (its first bytes are {head.hex(' ') or 'missing'}). Give a file in "
+                "MNIST's format, such as train-images-idx3-ubyte.gz."
+            )
         dims = file.read(4 * head[3])
         if len(dims) < 4 * head[3]:
-            raise ValueError(f"{path}: ends inside its header; fetch the file again.")
+            raise ValueError(f"{path}: the file ends inside its header, so it is truncated. Download the file again.")
         shape = tuple(int(n) for n in np.frombuffer(dims, ">u4"))
         dtype = np.dtype(_IDX_TYPES[head[2]])
         want = math.prod(shape) * dtype.itemsize
         if want > most:
-            raise ValueError(f"{path}: its shape {list(shape)} needs {want} bytes, more than the file can hold.")
+            raise ValueError(
+                f"{path}: its header declares the shape {list(shape)}, which needs {want} bytes, more than the file "
+                "can hold. The file is truncated or damaged, so download it again."
+            )
         if want == 0 and math.prod(filter(None, shape)) * dtype.itemsize > sys.maxsize:
-            raise ValueError(f"{path}: its shape {list(shape)} has no entries, but sides that no array can have.")
+            raise ValueError(
+                f"{path}: its header declares the shape {list(shape)}, which is empty but has impossibly large "
+                "dimensions. The file is damaged, so download it again."
+            )
         data = file.read(want)
         if len(data) < want:
-            raise ValueError(f"{path}: shape {list(shape)} needs {want} bytes but {len(data)} follow; fetch it again.")
+            raise ValueError(
+                f"{path}: the shape {list(shape)} needs {want} bytes, but {len(data)} follow the header. The file "
+                "is truncated, so download it again."
+            )
         if file.read(1):
-            raise ValueError(f"{path}: has bytes left over after its shape {list(shape)}; it is not what it says.")
+            raise ValueError(
+                f"{path}: the file has bytes left over after the array of shape {list(shape)} that its header "
+                "declares. The file is damaged, so download it again."
+            )
     return np.frombuffer(data, dtype).reshape(shape).astype(dtype.newbyteorder("="))
 
 
@@ -91,17 +106,20 @@ def from_hugging_face(
     names = getattr(dataset, "column_names", None)
     if not isinstance(names, list | tuple) or not hasattr(dataset, "with_format"):
         raise ValueError(
-            f"from_hugging_face({type(dataset).__name__}): needs one split of a data set held in memory or on disk; "
-            'take one, as in load_dataset(...)["train"], and do not stream it.'
+            f"from_hugging_face({type(dataset).__name__}): it needs one split of a data set that is not streamed. "
+            "Select a split, as in load_dataset(...)['train'], and leave out streaming=True."
         )
     has_transform = _hugging_face.has_transform(dataset)
     names = list(dataset[:1]) if has_transform else names
     columns = [name for name in names if name != client] if columns is None else _validate.listed(columns)
     for name in [*columns, *([] if client is None else [client])]:
         if name not in names:
-            raise ValueError(f"from_hugging_face: there is no column {name!r}; the data set has {list(names)}.")
+            raise ValueError(f"from_hugging_face: there is no column {name!r}. Choose among the columns {list(names)}.")
     if not columns:
-        raise ValueError("from_hugging_face(columns=[]): there must be a column to take.")
+        raise ValueError(
+            "from_hugging_face(columns=[]): no column is selected. Give at least one column besides the client column "
+            "in columns=."
+        )
     wanted = [*columns, *([] if client is None else [client])]
     arrays = _hugging_face.transformed(dataset, wanted) if has_transform else dataset.with_format("numpy")
     # A newer `datasets` returns a lazy column, which a slice converts to an array.
@@ -111,8 +129,8 @@ def from_hugging_face(
     who = as_array(f"from_hugging_face: column {client!r}", arrays[client][:])
     if who.ndim != 1 or who.dtype == object or _labels.gaps(who).any():
         raise ValueError(
-            f"from_hugging_face(client={client!r}): some rows have no id, or one that is neither number nor text; "
-            "leave them out with dataset.filter."
+            f"from_hugging_face(client={client!r}): some rows have no id in this column, or an id that is neither a "
+            "number nor text. Remove these rows with dataset.filter."
         )
     ids, owner = np.unique(who, return_inverse=True)
     return by_owner(examples, owner.astype(np.int32)), [str(name) for name in _labels.ids("from_hugging_face", ids)]

@@ -63,13 +63,14 @@ def windows(series: Tree, *, past: int, horizon: int = 1, stride: int = 1) -> Tr
     first = np.flatnonzero((place % stride == 0) & (place + past + horizon <= size))[:, None]
     if not len(first):
         raise ValueError(
-            f"windows(past={past}, horizon={horizon}): the longest series has {size.max()} rows. Lower them."
+            f"windows(past={past}, horizon={horizon}): a window needs {past + horizon} rows, but the longest series "
+            f"has {size.max()} rows. Lower past (window= in compare) or horizon."
         )
     nbytes = len(first) * (past + horizon) * features[0].nbytes
     if nbytes > _machine.host_memory() / 4:
         raise ValueError(
-            f"windows(past={past}): they take {nbytes / 1e9:.1f} GB, and the limit is a quarter of the memory. Shorten "
-            "them, or give data.windows a larger stride."
+            f"windows(past={past}): the windows need {nbytes / 1e9:.1f} GB, but the limit is a quarter of the memory. "
+            "Lower past (window= in compare), or call data.windows with a larger stride."
         )
     examples = {"x": features[first + np.arange(past)], "y": y[first + past + np.arange(horizon)]}
     return _parts.Rows(examples, rows.owner[first[:, 0]], rows.clients).part()
@@ -92,14 +93,22 @@ def split_by_time(series: Tree, fraction: float, *, gap: int = 0) -> tuple[Tree,
     [0 1 2 3 4] [7 8 9]
     """
     if not 0 < fraction < 1:
-        raise ValueError(f"split_by_time(fraction={fraction}): it is the share to train on. Give one such as 0.8.")
-    _validate.whole_number("split_by_time", "gap", gap, "0 leaves out no row")
+        raise ValueError(
+            f"split_by_time(fraction={fraction}): fraction is the share of rows to train on, and must lie in (0, 1). "
+            "Give a value such as 0.8."
+        )
+    _validate.whole_number(
+        "split_by_time", "gap", gap, "it is the number of rows to skip before the later split, by default 0"
+    )
     rows = _parts.rows_of(series)
     place, size = _places(rows)
     border = np.maximum(np.floor(fraction * size + 1e-9), 1)
     is_earlier, is_later = place < border - gap, place >= border
     if not is_earlier.any() or not is_later.any():
-        raise ValueError(f"split_by_time(gap={gap}): {size.max()} rows leave one part empty. Give longer series.")
+        raise ValueError(
+            f"split_by_time(gap={gap}): the longest series has only {size.max()} rows, so the earlier or the later "
+            "split would be empty. Give longer series, or a smaller gap."
+        )
     return rows.at(is_earlier).part(), rows.at(is_later).part()
 
 
@@ -114,7 +123,10 @@ def in_stages(parts: Sequence[Tree]) -> Tree:
     [0 0 1]
     """
     if len({isinstance(part, Population) for part in parts}) != 1:
-        raise ValueError("in_stages(parts): give a population for each stage, or examples for each.")
+        raise ValueError(
+            "in_stages(parts): parts must be a non-empty list with one entry for each stage. Give either only "
+            "populations or only plain examples."
+        )
     each = [_parts.rows_of(part).with_leaves(stage=np.int32(stage)) for stage, part in enumerate(parts)]
     clients = max(rows.clients or 0 for rows in each)
     return _parts.joined(*each)._replace(clients=clients or None).part()

@@ -161,7 +161,9 @@ def emnist(split: str = "balanced", *, download: bool = False) -> tuple[Split, S
         _download.fetch_members(_EMNIST, folder, lambda name: name.startswith("emnist-") and name.endswith("-ubyte.gz"))
 
     places = [*_copies.own_places("emnist", "", "gzip"), *_copies.torchvision_places("EMNIST/raw", "EMNIST/raw/gzip")]
-    return _copies.first_good("emnist", f"{stems[0]}.gz and its like", places, read, fetch if download else None)
+    return _copies.first_good(
+        "emnist", f"{stems[0]}.gz and the three other files of this split", places, read, fetch if download else None
+    )
 
 
 def cifar10(*, download: bool = False) -> tuple[Split, Split]:
@@ -190,12 +192,12 @@ def downscale(images: np.ndarray, side: int) -> np.ndarray:
     array([[ 2.5,  4.5],
            [10.5, 12.5]])
     """
-    _validate.at_least_one("downscale", "side", side, "14 is half of MNIST's")
+    _validate.at_least_one("downscale", "side", side, "it is the new image size in pixels, such as 14 for MNIST")
     count, height, width, channels = np.shape(images)
     if height != width or height % side:
         raise ValueError(
-            f"downscale(side={side}): the images are {height} x {width} pixels; they must be square, and side must "
-            f"divide their side."
+            f"downscale(side={side}): the images are {height} x {width} pixels, but downscale needs square images "
+            f"whose height is a multiple of side. Crop the images, or choose a side that divides {height}."
         )
     return np.asarray(images).reshape(count, side, height // side, side, width // side, channels).mean((2, 4))
 
@@ -206,7 +208,7 @@ def _splits(raw: Raw) -> tuple[Split, Split]:
 
 def _split(images: np.ndarray, labels: np.ndarray) -> Split:
     if len(images) != len(labels):
-        raise ValueError(f"{len(images)} images and {len(labels)} labels do not belong together")
+        raise ValueError(f"it has {len(images)} images and {len(labels)} labels, which must be equal in number")
     x = np.ascontiguousarray(images if images.ndim == 4 else images[..., None])
     return {"x": x.astype(np.float32) / np.float32(255), "y": np.asarray(labels, np.int32)}
 
@@ -241,7 +243,7 @@ def _idx_set(known: _Idx, download: bool) -> tuple[Split, Split]:
 
     places = [*_copies.own_places(known.folder, ""), *_copies.torchvision_places(f"{known.torchvision}/raw")]
     places += [keras / known.folder, archive, hugging_face]
-    hint = " 12,000 of its images come with jfed: fashion_small()." if known is _FASHION else ""
+    hint = " A subset of 12,000 images comes with jfed; load it with data.fashion_small()." if known is _FASHION else ""
     files = f"{_IDX_STEMS[0]}.gz and the three other files"
     return _copies.first_good(known.folder, files, places, read, fetch if download else None, hint)
 
@@ -261,7 +263,9 @@ def _cifar_set(name: str, folder: str, download: bool) -> tuple[Split, Split]:
         if raw is None:
             return None
         if (rows := (len(raw[1]), len(raw[3]))) != _CIFAR_ROWS:
-            raise ValueError(f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000")
+            raise ValueError(
+                f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000, for training and testing"
+            )
         return _splits(raw)
 
     def fetch(target: Path) -> None:

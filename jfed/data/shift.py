@@ -41,7 +41,10 @@ def noise(key: jax.Array, population: Population, *, sigma: float, leaf: str = "
     _validate.at_least_zero("noise", "sigma", sigma, "0.1 is usual for inputs in [0, 1]")
     x = jnp.asarray(leaf_named(f"noise(leaf={leaf!r})", population.examples, leaf))
     if not jnp.issubdtype(x.dtype, jnp.floating):
-        raise ValueError(f"noise(leaf={leaf!r}): {x.dtype} cannot hold noise; scale it to floating numbers first.")
+        raise ValueError(
+            f"noise(leaf={leaf!r}): an array of {x.dtype} cannot hold noise; scale it to floats first, as in x / 255 "
+            "for images."
+        )
     number = owner(population) + 1  # 0 for a row without an owner, so that it gets no noise
     scale = np.sqrt(float(sigma) * number / population.size.shape[0])
     scale = jnp.asarray(scale.reshape((-1,) + (1,) * (x.ndim - 1)), x.dtype)
@@ -62,8 +65,8 @@ def rotate(population: Population, *, leaf: str = "x") -> Population:
     x = np.asarray(leaf_named(f"rotate(leaf={leaf!r})", population.examples, leaf))
     if x.ndim not in (3, 4) or x.shape[1] != x.shape[2]:
         raise ValueError(
-            f"rotate(leaf={leaf!r}): shape {list(x.shape)} is not [E, H, H] or [E, H, H, channels]; reshape rows into "
-            "square images first."
+            f"rotate(leaf={leaf!r}): it needs square images of shape [examples, side, side], with or without a last "
+            f"axis of channels, but got {list(x.shape)}. Crop or reshape rows into square images first."
         )
     turns = np.maximum(owner(population), 0) % 4
     out = x.copy()
@@ -87,7 +90,10 @@ def flip_labels(population: Population, clients: Any, *, num_classes: int, leaf:
     """
     ids, n = np.atleast_1d(np.asarray(clients)), population.size.shape[0]
     if ids.size and (not np.issubdtype(ids.dtype, np.integer) or ids.min() < 0 or ids.max() >= n):
-        raise ValueError(f"flip_labels(clients={clients!r}): name clients by integers in [0, {n}).")
+        raise ValueError(
+            f"flip_labels(clients={clients!r}): these are not valid client ids. Name the clients by integers in [0, "
+            f"{n})."
+        )
     where = f"flip_labels(leaf={leaf!r})"
     y = np.asarray(leaf_named(where, population.examples, leaf))
     check_labels_of(where, y, num_classes)

@@ -54,7 +54,10 @@ def ways_and_shots(
     rng = numpy_generator("ways_and_shots", key)
     left = _shuffled_by_class(rng, labels)
     if min_ways > len(left):
-        raise ValueError(f"ways_and_shots(min_ways={min_ways}): there are only {len(left)} classes; ask for fewer.")
+        raise ValueError(
+            f"ways_and_shots(min_ways={min_ways}): there are only {len(left)} classes. Lower min_ways to at most "
+            f"{len(left)}."
+        )
     owner = np.full(labels.size, -1, np.int32)
     for client in range(num_clients):
         ways = rng.integers(min_ways, min(max_ways, len(left)), endpoint=True)
@@ -62,8 +65,8 @@ def ways_and_shots(
         enough = [label for label, rows in left.items() if rows.size >= shots]
         if len(enough) < ways:
             raise ValueError(
-                f"ways_and_shots(num_clients={num_clients}, max_shots={max_shots}): the {labels.size} rows last for "
-                f"{client} clients; take fewer clients, or lower min_shots and max_shots."
+                f"ways_and_shots(num_clients={num_clients}, max_shots={max_shots}): the {labels.size} rows are enough "
+                f"for only {client} clients; use fewer clients, or lower min_shots and max_shots."
             )
         for label in rng.choice(enough, ways, replace=False):
             taken, left[label] = np.split(left[label], [shots])
@@ -89,7 +92,9 @@ def of_own_classes(key: jax.Array, population: Population, examples: Tree, *, sh
     >>> of_own_classes(jax.random.key(0), clients, {"y": np.arange(12) % 3}, shots=2).examples["y"].tolist()
     [0, 0, 1, 1, 2, 2]
     """
-    _validate.at_least_one("of_own_classes", "shots", shots, "FedProto takes 40")
+    _validate.at_least_one(
+        "of_own_classes", "shots", shots, "it is the number of test examples per class, and FedProto uses 40"
+    )
     queues = _shuffled_by_class(numpy_generator("of_own_classes", key), _classes("of_own_classes", examples["y"]))
     who, rows = owned_rows("of_own_classes", population)
     trained = _classes("of_own_classes", population.examples["y"])[rows]
@@ -100,7 +105,10 @@ def of_own_classes(key: jax.Array, population: Population, examples: Tree, *, sh
             owners.append(np.full(taken[-1].size, client))
             queues[label] = np.roll(queues[label], -shots)
     if not taken:
-        raise ValueError("of_own_classes(examples): none has a class of a client; number the classes of both alike.")
+        raise ValueError(
+            "of_own_classes(examples): no test example belongs to a class that any client trains on. Use the same "
+            "class numbers in the population and in the test examples."
+        )
     drawn = jax.tree.map(lambda x: np.asarray(x)[np.concatenate(taken)], examples)
     return by_owner(drawn, np.concatenate(owners), num_clients=len(population.size), allow_empty=True)
 
@@ -110,7 +118,14 @@ def _shuffled_by_class(rng: np.random.Generator, labels: np.ndarray) -> dict[int
 
 
 def _check_bounds(name: str, least: int, most: int) -> None:
-    _validate.at_least_one("ways_and_shots", f"min_{name}", least, "it is a number for each client")
-    _validate.at_least_one("ways_and_shots", f"max_{name}", most, "it is a number for each client")
+    _validate.at_least_one(
+        "ways_and_shots", f"min_{name}", least, "ways are the classes of a client, and shots are its examples per class"
+    )
+    _validate.at_least_one(
+        "ways_and_shots", f"max_{name}", most, "ways are the classes of a client, and shots are its examples per class"
+    )
     if least > most:
-        raise ValueError(f"ways_and_shots(min_{name}={least}): it must be at most max_{name}={most}; give both.")
+        raise ValueError(
+            f"ways_and_shots(min_{name}={least}): it must be at most max_{name}={most}. Lower min_{name}, or raise "
+            f"max_{name}."
+        )

@@ -58,8 +58,8 @@ def on_host(examples: Tree, size: Any) -> Source:
     for name, leaf in leaves or [("examples", np.zeros(()))]:
         if leaf.shape[:1] != (end[-1],):
             raise ValueError(
-                f"on_host(size): sizes sum to {end[-1]} but leaf {name} has shape {list(leaf.shape)}; "
-                "every leaf must be [E, ...] with E the sum of the sizes."
+                f"on_host(size): sizes sum to {end[-1]} but leaf {name} has shape {list(leaf.shape)}. Give sizes that "
+                "sum to the number of rows (the first axis) of every array."
             )
     structure = jax.tree.structure(examples)
 
@@ -85,7 +85,10 @@ def from_loader(size: Any, load: Callable[[int], Tree]) -> Source:
     """
     size = _sizes("from_loader", size)
     if not size.any():
-        raise ValueError("from_loader(size): no client has rows; at least one must, so that there is a row to look at.")
+        raise ValueError(
+            "from_loader(size): no client has rows. Give at least one client a size above 0, because jfed loads one "
+            "client to find the shapes and dtypes."
+        )
     i = int(np.argmax(size > 0))
     tree = _loaded(load, i)
     row = row_of(f"from_loader(client {i})", tree)
@@ -108,7 +111,10 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
     folder = _files.located(folder)
     folder.mkdir(parents=True, exist_ok=True)
     if held := sorted(name for name in os.listdir(folder) if not name.startswith(".")):  # the system's, as .DS_Store
-        raise ValueError(f"save_memory_mapped({folder}): the folder holds {held[0]}; choose an empty or a new one.")
+        raise ValueError(
+            f"save_memory_mapped({folder}): the folder holds {held[0]}; choose an empty or a new folder, so that no "
+            "file is overwritten."
+        )
     size: list[int] = []
     row = None
     with contextlib.ExitStack() as stack:
@@ -124,7 +130,10 @@ def save_memory_mapped(folder: str | os.PathLike, clients: Iterable[Tree]) -> So
             for file, leaf in zip(files, leaves, strict=True):
                 file.write(leaf.tobytes())
         if row is None:
-            raise ValueError("save_memory_mapped(clients): there must be a client; pass one tree of arrays for each.")
+            raise ValueError(
+                "save_memory_mapped(clients): there must be a client, but `clients` is empty. Pass the examples of "
+                "each client, such as [{'x': x, 'y': y}, ...]."
+            )
         _write_headers(files, row, sum(size))
     np.save(folder / "size.npy", _sizes("save_memory_mapped", size))
     # Written last and by a rename: a folder that has a manifest is complete.
@@ -145,16 +154,18 @@ def memory_mapped(folder: str | os.PathLike) -> Source:
     try:
         manifest = _files.read_json(folder / _MANIFEST)
         if manifest["format"] != _formats.EXAMPLES:
-            raise ValueError(f"its format is {manifest['format']}, this version reads {_formats.EXAMPLES}")
+            raise ValueError(
+                f"its format is {manifest['format']}, but this version of jfed reads format {_formats.EXAMPLES}"
+            )
         size = np.load(folder / "size.npy")
         if int(size.sum()) != manifest["rows"]:
-            raise ValueError(f"size.npy sums to {size.sum()}, the manifest has {manifest['rows']} rows")
+            raise ValueError(f"size.npy sums to {size.sum()}, but the manifest has {manifest['rows']} rows")
         examples: Any = {}
         for k, entry in enumerate(manifest["leaves"]):
             leaf, shape = np.load(folder / f"leaf_{k}.npy", mmap_mode="r"), [manifest["rows"], *entry["row"]]
             if leaf.dtype != _stored(np.dtype(entry["dtype"])) or list(leaf.shape) != shape:
                 raise ValueError(
-                    f"leaf_{k}.npy holds {leaf.dtype}{list(leaf.shape)}, the manifest has {entry['dtype']}{shape}"
+                    f"leaf_{k}.npy holds {leaf.dtype}{list(leaf.shape)}, but the manifest has {entry['dtype']}{shape}"
                 )
             leaf = leaf.view(np.dtype(entry["dtype"]))
             if not entry["path"]:
@@ -195,7 +206,10 @@ def _sizes(where: str, size: Any) -> np.ndarray:
     size = sizes(where, size, allow_empty=True)
     if size.max() > MOST_ROWS:
         i = int(np.argmax(size))
-        raise ValueError(f"{where}(size): client {i} has {size[i]} rows, more than int32 can count; split it in two.")
+        raise ValueError(
+            f"{where}(size): client {i} has {size[i]} rows, more than int32 can count. Split this client into several "
+            "smaller clients."
+        )
     return size.astype(np.int32)
 
 
@@ -205,8 +219,8 @@ def _entries(row: Tree) -> list[dict[str, Any]]:
     for path, one in jax.tree.leaves_with_path(row):
         if not all(isinstance(part, jax.tree_util.DictKey) and isinstance(part.key, str) for part in path):
             raise ValueError(
-                f"save_memory_mapped(clients): leaf {jax.tree_util.keystr(path)} is not in a dict under a name; "
-                "give a single array, or arrays in dicts."
+                f"save_memory_mapped(clients): leaf {jax.tree_util.keystr(path)} is not in a dict under a name, so it "
+                "cannot be saved. Give each client as a single array, or as a dict of arrays with string keys."
             )
         out.append({"path": [part.key for part in path], "row": list(one.shape), "dtype": one.dtype.name})
     return out

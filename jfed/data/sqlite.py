@@ -91,7 +91,10 @@ def read_sqlite(
     """
     path = _files.located(path)
     if not path.is_file():
-        raise FileNotFoundError(f"read_sqlite({str(path)!r}): there is no such file.")
+        raise FileNotFoundError(
+            f"read_sqlite({str(path)!r}): there is no such file. Give the path of an SQLite database of TensorFlow "
+            "Federated or FedJAX."
+        )
     newest = path.with_name(f"{path.name}-wal")
     if newest.exists() and newest.stat().st_size:
         raise ValueError(
@@ -114,15 +117,22 @@ def read_sqlite(
             tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
             if "federated_data" in tables:
                 if split is not None:
-                    raise ValueError(f"{path}: split={split!r}: FedJAX keeps each split in a file; leave split out.")
+                    raise ValueError(
+                        f"{path}: split={split!r} does not apply, because FedJAX keeps each split in a file of its "
+                        "own. Leave out split=, and give the file of that split."
+                    )
                 return join(path, _fedjax_clients(path, connection, size, features))
             if "examples" in tables:
                 return join(path, _tff_clients(path, connection, size, split, features, shapes or {}))
         except (sqlite3.Error, UnicodeDecodeError) as error:
             what = "it" if database == path else "its decompressed content"
-            raise ValueError(f"{path}: SQLite cannot read {what} ({error}).") from error
+            raise ValueError(
+                f"{path}: SQLite cannot read {what} ({error}). The file is damaged or has another format, so download "
+                "or export it again."
+            ) from error
     raise ValueError(
-        f"{path}: has neither a table `examples` (TFF) nor `federated_data` (FedJAX), but {sorted(tables)}."
+        f"{path}: the database has neither a table `examples` (TensorFlow Federated) nor `federated_data` (FedJAX), "
+        f"only the tables {sorted(tables)}. Give a database in one of these two formats."
     )
 
 
@@ -131,7 +141,10 @@ def _held(path: Path, rows: Iterator[tuple], most: int) -> Iterator[tuple]:
     for row in rows:
         most -= 1 + sum(len(value) for value in row if isinstance(value, str | bytes))
         if most < 0:
-            raise ValueError(f"{path}: its rows take more than the file can hold; it is damaged.")
+            raise ValueError(
+                f"{path}: its rows add up to more than the file can hold, so the database is damaged. Download or "
+                "export it again."
+            )
         yield row
 
 
@@ -152,23 +165,32 @@ def _tff_clients(
         rows = connection.execute("SELECT DISTINCT split_name FROM examples")
         splits = [str(name) for (name,) in _held(path, rows, size)]
         if len(splits) > 1:
-            raise ValueError(f"{path}: holds the splits {sorted(splits)}; name one with split=.")
+            raise ValueError(f"{path}: the database contains the splits {sorted(splits)}; name one with split=.")
         rows = connection.execute(query)
     else:
         rows = connection.execute(f"{query} WHERE split_name = ?", [split])
     clients: dict[str, list[bytes]] = {}
     for name, record in _held(path, rows, size):
         if not isinstance(record, bytes):
-            raise ValueError(f"{path}: client {name!r} has a record of {type(record).__name__}, not of bytes.")
+            raise ValueError(
+                f"{path}: client {name!r} has a record of {type(record).__name__}, but records must be bytes. Store "
+                "each example as a serialized tf.train.Example."
+            )
         clients.setdefault(_name(name), []).append(record)
     if not clients:
-        raise ValueError(f"{path}: split={split!r} has no examples; the splits are in the column split_name.")
+        raise ValueError(
+            f"{path}: split={split!r} has no examples. Give a split that occurs in the column split_name of the table "
+            "`examples`."
+        )
     for name in sorted(clients):
         where = f"{path}: client {name!r}"
         try:
             examples = [_parse_example(record) for record in clients.pop(name)]  # keeps one copy of the data
         except message.DecodeError as error:
-            raise ValueError(f"{where}: a record is cut short, damaged or no tf.Example ({error}).") from error
+            raise ValueError(
+                f"{where}: a record is cut short, damaged or not a tf.train.Example ({error}). Download or export the "
+                "database again."
+            ) from error
         keys = select(where, examples[0], wanted)
         yield name, {key: _stack(f"{where}: {key}", [e.get(key) for e in examples], shapes.get(key)) for key in keys}
 
@@ -177,14 +199,20 @@ def _stack(where: str, rows: list[Any], shape: tuple[int, ...] | None) -> Any:
     """Stacks the flat lists of one feature, one per example, to [E, *shape]."""
     lengths = {-1 if row is None else len(row) for row in rows}
     if len(lengths) > 1 or -1 in lengths:
-        raise ValueError(f"{where}: examples have different numbers of values; leave this feature out with features=.")
+        raise ValueError(
+            f"{where}: the examples have different numbers of values in this feature, so they cannot be stacked. List "
+            "only the other features in features=."
+        )
     shape = shape if shape is not None else (() if lengths == {1} else (lengths.pop(),))
     try:
         if isinstance(rows[0], list):
             return np.array(rows, object).reshape(len(rows), *shape)
         return np.stack(rows).reshape(len(rows), *shape)
     except ValueError as error:
-        raise ValueError(f"{where}: cannot have shape {shape} ({error}); correct shapes=.") from error
+        raise ValueError(
+            f"{where}: this feature cannot be reshaped to {shape} ({error}). Pass the correct shapes=, with the shape "
+            "of one example."
+        ) from error
 
 
 def _fedjax_clients(
@@ -197,12 +225,21 @@ def _fedjax_clients(
         try:
             content = flax.serialization.msgpack_restore(zlib.decompress(data))
         except Exception as error:  # hostile bytes can raise any error of msgpack and numpy
-            raise ValueError(f"{where}: its data are not zlib over msgpack ({error}).") from error
+            raise ValueError(
+                f"{where}: its data are not zlib-compressed msgpack, as FedJAX writes them ({error}). Download or "
+                "export the database again."
+            ) from error
         if not isinstance(content, dict):
-            raise ValueError(f"{where}: its data are {type(content).__name__}, not named arrays.")
+            raise ValueError(
+                f"{where}: its data are of type {type(content).__name__}, not named arrays. Export the database again "
+                "with a dict of arrays for each client."
+            )
         features = {key: _restored(where, content[key]) for key in select(where, content, wanted)}
         if any(len(leaf) != count for leaf in features.values()):
-            raise ValueError(f"{where}: is said to have {count} examples, but its features have another number.")
+            raise ValueError(
+                f"{where}: this client is said to have {count} examples (in num_examples), but its arrays have a "
+                "different number of rows. Download or export the database again."
+            )
         yield name, features
 
 
@@ -214,9 +251,14 @@ def _restored(where: str, value: Any) -> np.ndarray:
             shape, words = flax.serialization.msgpack_restore(value.data)
             value = np.array(words, object).reshape(shape)
         except Exception as error:
-            raise ValueError(f"{where}: an array of byte strings is damaged ({error}).") from error
+            raise ValueError(
+                f"{where}: an array of byte strings is damaged ({error}). Download or export the database again."
+            ) from error
     if not isinstance(value, np.ndarray) or value.ndim == 0:
-        raise ValueError(f"{where}: a feature is {type(value).__name__}, not an array of examples.")
+        raise ValueError(
+            f"{where}: a feature is of type {type(value).__name__}, not an array of examples. List only the other "
+            "features in features=."
+        )
     return value
 
 

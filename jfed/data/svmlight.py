@@ -104,19 +104,25 @@ def read_libsvm(
     if first_index is None:
         first_index = int(x.indices.min(initial=1))
         if first_index == 0:
-            messages.note(f"{path}: it has an index 0, so its indices count from 0.")
+            messages.note(f"{path}: the file has a feature index 0, so its indices are taken to count from 0.")
     x.indices -= first_index
     needed = int(x.indices.max(initial=-1)) + 1
     width = num_features or needed
     if not width:
-        raise ValueError(f"{path}: no row has an index:value pair; read a table with read_table, or give num_features.")
+        raise ValueError(
+            f"{path}: no row has an index:value pair, so the number of features is unknown. If the file is a table, "
+            "use data.read_table; otherwise give num_features."
+        )
     if needed > width and like is None:
         # The bound depends on the first index, so only a second pass can raise the error with its line.
         fix = f"give num_features={needed} or more"
         _sparse.read(path, bounds._replace(highest=width - 1 + first_index, fix_above=fix))
     if needed > width:
         dropped = np.count_nonzero(x.indices >= width)
-        messages.note(f"{path}: features beyond the training file's {width:,} are dropped, {dropped:,} of its values.")
+        messages.note(
+            f"{path}: features beyond the training file's {width:,} columns are dropped, {dropped:,} of this file's "
+            "values in all."
+        )
         x = x[:, :width]
     x = sparse.csr_array((x.data, x.indices, x.indptr), (len(y), int(width)))
     return SparseTable(x, y, int(first_index))
@@ -193,7 +199,9 @@ def _check_arguments(num_features: int | None, first_index: int | None, like: Sp
     if like is not None and not isinstance(like, SparseTable):
         raise ValueError(f"read_libsvm(like={_validate.shown(like)}): like must be a table that read_libsvm returned.")
     if like is not None and (num_features, first_index) != (None, None):
-        raise ValueError("read_libsvm(like=...): like sets num_features and first_index; leave those two out.")
+        raise ValueError(
+            "read_libsvm(like=...): like already sets num_features and first_index. Leave out these two arguments."
+        )
 
 
 def _read_set(known: _Set, folder: Path) -> tuple[SparseTable, SparseTable | None] | None:
@@ -203,11 +211,13 @@ def _read_set(known: _Set, folder: Path) -> tuple[SparseTable, SparseTable | Non
     tables = []
     for file, path in paths.items():
         if path is None:
-            raise ValueError(f"{file} is missing; read_libsvm reads a single file")
+            raise ValueError(f"{file} is missing (to read one file alone, use data.read_libsvm)")
         # The last features need not occur: the highest index of a1a is 119, of 123.
-        x, y = _sparse.read(path, _sparse.Bounds(1, known.features, "fetch it again", "fetch it again"))
+        x, y = _sparse.read(
+            path, _sparse.Bounds(1, known.features, "download the file again", "download the file again")
+        )
         if len(y) != known.rows[file]:
-            raise ValueError(f"{path.name} has {len(y):,} rows, not the set's {known.rows[file]:,}")
+            raise ValueError(f"{path.name} has {len(y):,} rows, while the complete data set has {known.rows[file]:,}")
         tables.append(SparseTable(x[:, 1:], y, 1))
     train, *tests = tables
     return train, tests[0] if tests else None

@@ -56,9 +56,11 @@ def synthetic(
     >>> train.size.shape, train.examples["x"].shape[1:], int(test.size.min())
     ((30,), (60,), 5)
     """
-    _validate.at_least_zero("synthetic", "alpha", alpha, "0, 0.5 and 1 are the paper's")
-    _validate.at_least_zero("synthetic", "beta", beta, "0, 0.5 and 1 are the paper's")
-    _validate.at_least_zero("synthetic", "size_sigma", size_sigma, "2 is FedProx's, 0 gives all clients the same size")
+    _validate.at_least_zero("synthetic", "alpha", alpha, "the FedProx paper uses 0, 0.5 and 1")
+    _validate.at_least_zero("synthetic", "beta", beta, "the FedProx paper uses 0, 0.5 and 1")
+    _validate.at_least_zero(
+        "synthetic", "size_sigma", size_sigma, "FedProx uses 2, and 0 gives all clients the same size"
+    )
     rng = numpy_generator("synthetic", key)
     size = _sizes("synthetic", rng, num_clients, size_factor, size_sigma)
     u, b = float(alpha) * rng.standard_normal(num_clients), float(beta) * rng.standard_normal(num_clients)
@@ -122,20 +124,28 @@ def quadratics(
     0.0 4.0
     """
     where = "quadratics"
-    _validate.at_least_one(where, "num_clients", num_clients, "there must be two")
-    _validate.at_least_one(where, "dimension", dimension, "10 shows most")
-    _validate.at_least_one(where, "examples_per_client", examples_per_client, "1 has no noise")
+    _validate.at_least_one(where, "num_clients", num_clients, "use 2 or more, so that clients can differ")
+    _validate.at_least_one(where, "dimension", dimension, "10 is a good start")
+    _validate.at_least_one(
+        where, "examples_per_client", examples_per_client, "use 1 without gradient noise, and at least 2 with it"
+    )
     _validate.at_least_zero(where, "dissimilarity", dissimilarity, "0 gives all clients the same optimum")
-    _validate.within(where, "hessian_dissimilarity", hessian_dissimilarity, 0.0, 1.0, "0 gives all clients the same")
-    _validate.at_least_zero(where, "noise", noise, "0 gives every example its client's gradient")
+    _validate.within(
+        where, "hessian_dissimilarity", hessian_dissimilarity, 0.0, 1.0, "0 gives all clients the same Hessian"
+    )
+    _validate.at_least_zero(where, "noise", noise, "0 means no gradient noise")
     mu, smoothness = curvature
     if not 0 < mu <= smoothness < np.inf:
-        raise ValueError(f"quadratics(curvature={curvature}): needs 0 < mu <= L; (0.1, 1.0) is a start.")
+        raise ValueError(
+            f"quadratics(curvature={curvature}): curvature is the pair (mu, L) of strong convexity and smoothness, and "
+            "needs 0 < mu <= L. Give finite values such as (0.1, 1.0)."
+        )
     for name, value, count in (("dissimilarity", dissimilarity, num_clients), ("noise", noise, examples_per_client)):
         if value > 0 and count < 2:
             raise ValueError(
-                f"quadratics({name}={value}): what sums to 0 takes two; raise "
-                f"{'num_clients' if name == 'dissimilarity' else 'examples_per_client'} or set {name} to 0."
+                f"quadratics({name}={value}): {name} is a spread around a mean, which needs at least two values. Raise "
+                f"{'num_clients' if name == 'dissimilarity' else 'examples_per_client'} to 2 or more, or set {name} to "
+                "0."
             )
     rng = numpy_generator(where, key)
     shape = (num_clients, dimension)
@@ -166,8 +176,8 @@ def quadratic_loss(params: jax.Array, batch: Tree, key: Any) -> jax.Array:
 
 
 def _sizes(where: str, rng: np.random.Generator, num_clients: int, size_factor: int, sigma: float = 2.0) -> np.ndarray:
-    _validate.at_least_one(where, "num_clients", num_clients, "30 is FedProx's, 100 pFedMe's")
-    _validate.at_least_one(where, "size_factor", size_factor, "1 is FedProx's, 5 pFedMe's")
+    _validate.at_least_one(where, "num_clients", num_clients, "FedProx uses 30, and pFedMe uses 100")
+    _validate.at_least_one(where, "size_factor", size_factor, "FedProx uses 1, and pFedMe uses 5")
     return (rng.lognormal(4.0, sigma, num_clients).astype(np.int64) + 50) * size_factor
 
 

@@ -138,11 +138,16 @@ def read_table(
     if rules is not None:
         has_other_gaps = missing is not _NOT_GIVEN and listed(missing) != listed(rules.missing)
         if label not in (None, rules.label) or parties or leave_out or words or has_other_gaps:
-            raise ValueError("read_table(like): the first table decides on columns, words and gaps; leave these out.")
+            raise ValueError(
+                "read_table(like): with like=, the first table decides how columns are read. Leave out label=, "
+                "parties=, leave_out=, words= and missing=."
+            )
         label, client, parties = rules.label, client or rules.client, rules.parties
         missing = rules.missing
     if label is None:
-        raise ValueError("read_table(label=None): name the column to predict.")
+        raise ValueError(
+            "read_table(label=None): the label column is not given. Pass the name of the column to predict as label=."
+        )
     form = _frames.checked("read_table", _cells.Format(encoding, separator, decimal, sheet, column_names, quoted))
     leave_out, words, missing = map(listed, (leave_out, words, missing))
     leaves = {leaf: listed(own) for leaf, own in (parties or {}).items()}
@@ -151,7 +156,10 @@ def read_table(
         [name for name in (label, client) if name is not None and name != ""],
     )
     if odd := sorted({*features} & {*ends, *leave_out}) or ["y"] * ("y" in leaves):
-        raise ValueError(f"read_table(parties): {odd[0]!r} is the label, the client or left out; give it to no party.")
+        raise ValueError(
+            f"read_table(parties): {odd[0]!r} is the label column, the client column or in leave_out=, so no party can "
+            "have it as a feature. Remove it from parties, and do not name a party 'y'."
+        )
     asked = list(dict.fromkeys([*ends, *leave_out, *words, *features]))
     known: dict[Any, Any] = {label: rules.classes or 0.0} | rules.columns if rules else dict.fromkeys(words, True)
     known[client] = True
@@ -164,11 +172,19 @@ def read_table(
     features = features if leaves else [name for name in cells.frame if name not in ends]
     leaves = leaves or {"x": features}
     if needs_features and not all(leaves.values()):
-        raise ValueError(f"{cells.where}: no column is left to learn from; leave out fewer.")
+        raise ValueError(
+            f"{cells.where}: no column is left to use as a feature, in the table or for one of the parties. Keep at "
+            "least one column besides the label and the client, by listing fewer in leave_out= or more in parties=."
+        )
     absent = {name: np.nan for name in features if name not in cells.frame}
     if absent:
-        lacks = f"{cells.where}: it lacks the columns {shown(list(absent))}, which count as missing"
-        messages.warn(messages.DoubtfulData, lacks, "Write their names as in the first table, or add empty columns")
+        lacks = (
+            f"{cells.where}: it lacks the columns {shown(list(absent))} of the training table, so their values count "
+            "as missing"
+        )
+        messages.warn(
+            messages.DoubtfulData, lacks, "Name these columns as in the training table, or add them as empty columns"
+        )
     if rules is None and (declared := _spellings.declared_classes(cells, label)):
         known[label] = declared
     cells = cells._replace(frame=cells.frame.assign(**absent, **_spellings.named_classes(cells, label, known)))
@@ -190,18 +206,31 @@ def read_table(
     found = _all_columns(read_column, held)
     for name in ends:
         if name in found and found[name].gap.any():
-            cure = "fill it in, delete the row if it holds totals or units, or take its word out of missing="
-            raise cells.error(name, found[name].gap, f"; {'the first table has no such class' if rules else cure}.")
+            cure = (
+                "this column must not have missing values. Fill in the value, delete the row if it contains totals or "
+                "units, or pass a missing= list without this value"
+            )
+            raise cells.error(
+                name,
+                found[name].gap,
+                f"; {'the first table has no such class, or the value is empty. Correct the row' if rules else cure}.",
+            )
     _check_last(cells, found.values())
     if rules is None:
         gaps = [name for name in features if found[name].gap.any()]
         classes = found[label].learned
         if isinstance(classes, list) and missing == list(MISSING):
-            _names.warn_of_marks(cells.where, label, classes, "delete such rows if it does")
+            _names.warn_of_marks(cells.where, label, classes, "If it marks missing labels, delete these rows")
         learned = {name: found[name].learned for name in features}
         rules = Rules(label, client, leaves, learned, gaps, classes if isinstance(classes, list) else [], missing)
     width = sum(len(one) if isinstance(one, list) else 1 for one in rules.columns.values())
-    _limits.check(cells.where, len(cells.frame) * width, _limits.VALUES, "values", "name columns in leave_out=")
+    _limits.check(
+        cells.where,
+        len(cells.frame) * width,
+        _limits.VALUES,
+        "values",
+        "list columns that you do not need in leave_out=",
+    )
     names, examples = {}, {}
     for leaf, own in leaves.items():
         made = [one for name in own for one in _features(cells, name, found[name], name in rules.gaps)]
@@ -220,7 +249,10 @@ def read_table(
 def stored_rules(saved: Any, where: Any) -> Rules:
     """The rules that JSON holds; null is a mean that is not known."""
     if not isinstance(saved, dict) or not saved.keys() >= {*Rules._fields}:
-        raise ValueError(f"read_table(like={where}): it holds no rules; write it by report.save(run, rules=...).")
+        raise ValueError(
+            f"read_table(like={where}): it holds no rules (the column encoding of a table). Give the rules.json that "
+            "report.save(run, rules=table.rules) writes, or the Table itself."
+        )
     rules = Rules(*(saved[name] for name in Rules._fields))
     rules = rules._replace(classes=_spellings.Numbered(rules.classes)) if saved.get("numbered") else rules
     return rules._replace(columns={name: math.nan if x is None else x for name, x in rules.columns.items()})
@@ -271,7 +303,7 @@ def _column(
         gap = np.isnan(value) | np.isin(value, marks)
         wrong = ~gap & ((value > _cells.LARGEST) | (value < -_cells.LARGEST))
     else:
-        place, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
+        place, found = _cells.distinct(cells, name, "give each row a single value, or list the column in leave_out=")
         found.append(None)  # for the place -1
         texts = [str(cell) if isinstance(cell, bool) else _names.word(cell) for cell in found]
         has_plus = "+" in texts or (isinstance(known, list) and "+" in known)
@@ -296,9 +328,16 @@ def _column(
             value = _places(cells.where, name, texts, kinds)[place]
             return _Column(value, value < 0, kinds)
     if wrong.any():
-        cure = "mend it, add it to missing=, or name the column in words= or leave_out="
-        cure = "mend it or delete its row, or name the column in words= if it holds classes" if is_label else cure
-        raise cells.error(name, wrong, f", and most of the column are numbers; {cure}.")
+        cure = (
+            "Replace the value with a finite number, add it to missing= if it marks a missing value, or list the "
+            "column in words= (for categories) or leave_out="
+        )
+        cure = (
+            "Replace the value with a finite number, delete the row, or list the column in words= if it has classes"
+            if is_label
+            else cure
+        )
+        raise cells.error(name, wrong, f", and most values in this column are numbers. {cure}.")
     mean = 0.0 if gap.all() else float(value.mean(where=~gap))
     return _Column(value, gap, mean if known is None else known)
 
@@ -324,11 +363,11 @@ def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | Non
     if message := _names.two_spellings(where, name, {*kinds, *words}):
         raise ValueError(f"{message}.")
     if known is None and (found := _names.no_plain_numbers(where, name, kinds)):
-        cure = "save them as such, or name the column in words= or leave_out="
+        cure = "save the values as plain numbers, or list the column in words= (for categories) or leave_out="
         if _names.are_no_categories(kinds, rows):
             raise ValueError(f"{found}; {cure}.")
         # A few may be categories, as doses are.
-        messages.warn(messages.DoubtfulData, f"{found}, and are read as words", cure)
+        messages.warn(messages.DoubtfulData, f"{found}, and are read as categories", cure)
     return kinds
 
 
@@ -339,7 +378,10 @@ def _places(where: Any, name: str, texts: list[str], kinds: list[str]) -> np.nda
         plain = {_classes.name_of(kind): i for kind, i in order.items()}
         order |= {text: plain[_classes.name_of(text)] for text in others if _classes.name_of(text) in plain}
     if new := sorted(others - order.keys()):
-        messages.note(f"{where}: {name!r} has the new words {shown(new)}, which count as missing.")
+        messages.note(
+            f"{where}: {name!r} has the new categories {shown(new)}, which count as missing because the training table "
+            "lacks them."
+        )
     return np.array([order.get(text, -1) for text in texts])
 
 
@@ -361,11 +403,21 @@ def _report_missing(cells: _cells.Cells, name: str, column: _Column, marks: Iter
     if isinstance(column.learned, list):
         words = cells.frame[name].map(lambda cell: "" if _cells.is_gap(cell) else _names.word(cell).casefold())
         if (is_missing := column.gap & words.isin(["", *(str(x).casefold() for x in marks)]).to_numpy()).any():
-            messages.note(f"{cells.describe(name, is_missing)}, and gets 0 for each word of the first table.")
+            messages.note(
+                f"{cells.describe(name, is_missing)}, and gets 0 in all its one-hot features, since the training table "
+                "had no missing value in this column."
+            )
         return
     if math.isnan(column.learned):
-        raise cells.error(name, column.gap, ", and the model has no mean for this column; fill it in.")
-    messages.note(f"{cells.describe(name, column.gap)}, and gets the mean of the first table, where none was missing.")
+        raise cells.error(
+            name,
+            column.gap,
+            ", and no mean of this column was saved with the model to impute it. Fill in the missing values.",
+        )
+    messages.note(
+        f"{cells.describe(name, column.gap)}, and gets the mean of the first table (the training data), where this "
+        "column had no missing value."
+    )
 
 
 def _side_by_side(columns: list[np.ndarray]) -> np.ndarray:
@@ -386,8 +438,12 @@ def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
     """Numbers as float32, with a warning if that changes digits before the point."""
     short = value.astype(np.float32)
     if max(short.max(), -short.min()) >= 2**23 and np.abs(short - value).max() >= 0.5:
-        cure = "subtract the smallest value, or name the column in words= or leave_out="
-        messages.warn(messages.DoubtfulData, f"{cells.where}: {name!r} has more digits than float32 holds", cure)
+        cure = "Subtract the column's smallest value, or list the column in words= (for categories) or leave_out="
+        messages.warn(
+            messages.DoubtfulData,
+            f"{cells.where}: {name!r} has more digits than float32 holds, so its values are rounded",
+            cure,
+        )
     return short
 
 
@@ -400,8 +456,13 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
             if len(above) <= 4 or value[-1] <= above.max() or not np.isclose(value[-1], above.sum()):
                 return
     if sums:
-        cure = "delete this row if it holds totals"
-        messages.warn(messages.DoubtfulData, f"{cells.place(-1)}: its numbers are the sums of those above", cure)
+        cure = "Delete this row if it contains totals"
+        messages.warn(
+            messages.DoubtfulData,
+            f"{cells.place(-1)}: its numbers are the sums of those above, so this last row may contain totals rather "
+            "than an example",
+            cure,
+        )
 
 
 def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:
@@ -411,6 +472,6 @@ def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:
     large = np.unique(column.value[~column.gap & (column.value >= 2**24)])
     if all(_DATE.fullmatch(_names.word(one)) for one in large) and len(np.unique(np.float32(large))) < len(large):
         raise ValueError(
-            f"{cells.where}: {name!r} has dates like {large[0]:.0f}, with more digits than float32 holds; count the "
-            "days since the first, or name the column in words= or leave_out=."
+            f"{cells.where}: {name!r} has dates like {large[0]:.0f}, which have too many digits for float32. Convert "
+            "them to days since the first date, or list the column in words= (for categories) or leave_out=."
         )

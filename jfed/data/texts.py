@@ -147,17 +147,26 @@ def read_texts(
     _validate.whole_number("read_texts", "length", length, "128 is usual", low=2)
     _validate.flags("read_texts", pack=pack)
     if not isinstance(tokenizer, Tokenizer):
-        raise ValueError(f"read_texts(tokenizer={_validate.shown(tokenizer)}): load it by data.tokenizer(name).")
+        raise ValueError(
+            f"read_texts(tokenizer={_validate.shown(tokenizer)}): tokenizer must be a data.Tokenizer. Load one with "
+            "data.tokenizer(name)."
+        )
     answer, label, client, system, tools = map(_column_name, (answer, label, client, system, tools))
     names = _prompts.Columns([str(name) for name in _listed(text)], answer, system, tools)
     form = _frames.checked("read_texts", _cells.Format(encoding, separator, decimal, sheet, column_names, quoted))
     known = _known(tokenizer, like, classes, missing, decimal)
     if not names.texts:
-        raise ValueError("read_texts(text=[]): name the column of texts.")
+        raise ValueError("read_texts(text=[]): no text column is given. Pass the name of the column of texts as text=.")
     if label and (len(names.texts) > 2 or answer or pack or system or tools):
-        raise ValueError("read_texts: label= takes one or two texts, and neither answer nor pack, system or tools.")
+        raise ValueError(
+            "read_texts: with label=, the model predicts a class or a score, which uses neither answer nor pack, "
+            "system or tools. Leave out these arguments, and give at most two columns as text=."
+        )
     if not label and (classes is not None or known.missing or decimal):
-        raise ValueError("read_texts: classes=, missing= and decimal= describe labels; name their column by label=.")
+        raise ValueError(
+            "read_texts: classes=, missing= and decimal= apply only to labels. Give the label column as label=, or "
+            "leave out these arguments."
+        )
 
     path = _files.located(source) if isinstance(source, str | os.PathLike) else None
     if path and path.is_dir() and not _shards.is_saved(path):
@@ -166,7 +175,13 @@ def read_texts(
     else:
         cells = _of_table(source, names, label, client, known.missing, form)
     if not pack:
-        _limits.check(cells.where, len(cells.frame) * length, _limits.VALUES, "tokens", "split it, or lower length")
+        _limits.check(
+            cells.where,
+            len(cells.frame) * length,
+            _limits.VALUES,
+            "tokens",
+            "read fewer texts at a time, or lower length",
+        )
     if label:
         cells, examples, found = _labelled(cells, tokenizer, names.texts, label, known, length)
         return Texts(examples, *_owners(cells, client, like), found)
@@ -199,21 +214,28 @@ def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any,
     are_scores = isinstance(classes, int) and classes == 1
     names = [] if classes is None or are_scores else [_names.word(name) for name in _listed(classes)]
     if len(names) == 1 or len({*names} - {""}) < len(names) or isinstance(classes, set | dict):
-        fix = "list two or more names in their order, each once, or give 1 for scores"
+        fix = "classes must be an ordered list of two or more different class names, or 1 for regression scores"
         raise ValueError(f"read_texts(classes={_validate.shown(classes)}): {fix}.")
     if like is not None:
         if not isinstance(like, Texts):
-            raise ValueError(f"read_texts(like={_validate.shown(like)}): give the result of an earlier read_texts.")
+            raise ValueError(
+                f"read_texts(like={_validate.shown(like)}): like must be the result of an earlier call of read_texts, "
+                "such as that for the training set."
+            )
         if classes is not None and names != list(like.classes):
-            raise ValueError("read_texts(like=...): the first texts have other classes; leave out classes=.")
+            raise ValueError(
+                "read_texts(like=...): the texts given as like= have different classes than classes= lists. Leave out "
+                "classes=."
+            )
         names = like.classes
         are_scores = not names and np.asarray(like.examples["y"]).dtype.kind == "f"
     given, of_model = ([*map(_cells.folded, some)] for some in (names, tokenizer.classes))
     if classes is not None and given != of_model and sorted(given) == sorted(of_model):
         messages.warn(
             messages.DoubtfulData,
-            f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}",
-            "Leave out classes= and give the labels as names, unless you train a new head",
+            f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}, and "
+            "classes= lists the same classes in a different order",
+            "Leave out classes= and use class names as labels in the data, unless you train a new head",
         )
     marks = [_names.word(mark) for mark in _listed(missing)]
     return _targets.Known(names, like is not None and classes is None, are_scores, tokenizer.classes, marks, decimal)
@@ -229,7 +251,11 @@ def _of_folder(
 ) -> Cells:
     has_options = form.separator or form.sheet or form.column_names or form.quoted is not None
     if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
-        raise ValueError(f"{folder}: a folder holds single texts, by client or by class; name a table's file for more.")
+        raise ValueError(
+            f"{folder}: a folder provides only plain texts, grouped either by client or by class. To use answer=, "
+            "system=, tools=, several text columns, both label= and client=, or table options, give a CSV or JSON "
+            "Lines file instead."
+        )
     files = _text_folders.files_in(folder)
     if label:
         files = _text_folders.with_a_class(folder, files, classes)
@@ -252,8 +278,11 @@ def _of_table(
     paths = _shards.paths_in(source)
     is_text_file = bool(paths) and all(Path(path).suffix.lower() in _text_folders.SUFFIXES for path in paths)
     if is_text_file and wanted == ["text"] and not (form.column_names or form.separator):
-        fix = "give column_names=['text'] for one text a line, or separator= if it is a table"
-        raise ValueError(f"{paths[0]}: if this is one text, name its folder; {fix}.")
+        fix = "Give column_names=['text'] if each line is a text, or separator= if the file is a table"
+        raise ValueError(
+            f"{paths[0]}: it is unclear how this file divides into texts. If the whole file is one text, name its "
+            f"folder instead. {fix}."
+        )
     if is_text_file and form.column_names and len(form.column_names) == 1:  # each whole line is a text
         form = form._replace(separator=form.separator or "\n", quoted=bool(form.quoted))
     optional = [] if label else [name for name in (*_TOOLS, *_CONTEXTS, *_SYSTEMS, _HISTORY) if name not in wanted]
@@ -270,7 +299,9 @@ def _column_of_tools(cells: Cells) -> str | None:
                 _messages.tools(cell, cells.from_arrow)
         except ValueError as error:
             messages.warn(
-                messages.DoubtfulData, f"{cells.place(row)}: no prompt gets its tools, since {name!r} {error}"
+                messages.DoubtfulData,
+                f"{cells.place(row)}: no prompt gets its tools (function definitions), since the column {name!r} "
+                f"{error}",
             )
             return None
     return name
@@ -278,15 +309,25 @@ def _column_of_tools(cells: Cells) -> str | None:
 
 def _warn_of_unread(cells: Cells, names: _prompts.Columns, client: str | None, *, of_context: bool) -> None:
     """Warns of well-known columns that belong to the prompt, and without which an answer may make no sense."""
-    fixes = {} if names.system else {name: f"give system={name!r}, or drop the column" for name in _SYSTEMS}
-    fixes[_HISTORY] = "make one conversation of it and the prompt, or drop the column"
+    fixes = (
+        {} if names.system else {name: f"Give system={name!r} to include it, or drop the column" for name in _SYSTEMS}
+    )
+    fixes[_HISTORY] = "Merge the history and the prompt into one list of messages, or drop the column"
     if of_context:
         [text] = names.texts
-        fixes |= {name: f"give text={[text, name]}, or text={[text]} to do without it" for name in _CONTEXTS}
+        fixes |= {
+            name: f"Give text={[text, name]} to include it, or text={[text]} to leave it out without this warning"
+            for name in _CONTEXTS
+        }
     for name, fix in fixes.items():
         is_unread = name in cells.frame and name not in (*names.texts, names.answer, names.system, client)
         if is_unread and not all(map(_cells.is_blank, cells.frame[name].tolist())):
-            messages.warn(messages.DoubtfulData, f"{cells.where}: the column {name!r} is no part of the prompts", fix)
+            messages.warn(
+                messages.DoubtfulData,
+                f"{cells.where}: the column {name!r} is not included in the prompts, although the answers may depend "
+                "on it",
+                fix,
+            )
 
 
 def _owners(cells: Cells, client: str | None, like: Texts | None) -> tuple[np.ndarray | None, list[str]]:
@@ -295,11 +336,15 @@ def _owners(cells: Cells, client: str | None, like: Texts | None) -> tuple[np.nd
         return None, []
     names = _names.words(cells, client)
     if "" in names:
-        raise cells.error(client, [not name for name in names], "; fill it in, or delete the row.")
+        raise cells.error(
+            client,
+            [not name for name in names],
+            ", but every row needs a client. Fill in the client, or delete the row.",
+        )
     owner, clients = natural(names, like.clients if like else ())
     if message := _names.two_spellings(cells.where, client, clients):
         messages.warn(messages.DoubtfulData, message)
-    _names.warn_of_marks(cells.where, client, clients, "delete such rows if it does")
+    _names.warn_of_marks(cells.where, client, clients, "If it marks a missing client, delete these rows")
     return owner, clients
 
 
@@ -312,7 +357,7 @@ def _labelled(
     y, classes = _targets.read(cells, label, known)
     no_score = np.isnan(y).reshape(-1)
     if no_score.all():
-        raise cells.error(label, no_score, ", and no row has a score; name another column.")
+        raise cells.error(label, no_score, ", and no row has a score to predict. Give another column as label=.")
     cells = cells._replace(frame=cells.frame[~no_score])
     columns = [_prompts.plain_texts(cells, name, "label=") for name in texts]
     inputs = columns[0] if len(columns) == 1 else list(zip(*columns, strict=True))
@@ -343,10 +388,13 @@ def _next_tokens(
         learned, owners = [np.concatenate(group, 1) for group in groups], np.unique(owners)
     windows = [_windows(one, length, pad) for one in learned]
     if lost := sum(not len(one) for one in windows):
-        message = f"read_texts(length={length}): {lost} of {len(windows)} texts have nothing to learn within so many"
+        message = (
+            f"read_texts(length={length}): {lost} of {len(windows)} texts have nothing to learn (no target token) in "
+            f"their first {length} tokens"
+        )
         if lost == len(windows):
-            raise ValueError(f"{message} tokens; raise length, and check that conversations have an assistant.")
-        messages.warn(messages.DoubtfulData, f"{message} tokens, and are left out", "Raise length")
+            raise ValueError(f"{message}. Raise length, and make sure that conversations have an assistant message.")
+        messages.warn(messages.DoubtfulData, f"{message}, and are left out", "Raise length to keep them")
     x, y = np.concatenate(windows).swapaxes(0, 1)
     return {"x": x, "y": y}, None if owner is None else np.repeat(owners, list(map(len, windows)))
 

@@ -58,7 +58,10 @@ class Tokenizer:
         """
         if isinstance(text, str):
             if tools:
-                raise ValueError("a plain text has no place for tools; give a list of messages, or leave tools out.")
+                raise ValueError(
+                    "tools can be used only with a conversation, but the text is a plain string. Give a list of "
+                    "messages, or leave out tools."
+                )
             return self.inner.encode(text).ids
         messages = as_messages(text, "user")
         written = template_of(self)(messages, messages[-1]["role"] != "assistant", tools)
@@ -97,13 +100,19 @@ class Tokenizer:
         """
         _validate.at_least_one("batch", "length", length, "128 is usual")
         if isinstance(texts, str):
-            raise ValueError(f"batch({_validate.shown(texts)}): this is one text; put it in a list.")
+            raise ValueError(
+                f"batch({_validate.shown(texts)}): batch needs a list of texts, but this is a single text, so put it "
+                "in a list."
+            )
         tokens = np.full((len(texts), length), self.pad, np.int32)
         types = np.zeros_like(tokens)
         for i, text in enumerate(texts):
             parts = tuple(text) if isinstance(text, list | tuple | np.ndarray) else (text,)
             if len(parts) not in (1, 2) or not all(isinstance(part, str) for part in parts):
-                raise ValueError(f"text {i + 1} is {_validate.shown(text)}; give a plain text or a pair of them.")
+                raise ValueError(
+                    f"text {i + 1} of the batch is {_validate.shown(text)}, not a string. Give each text as a string "
+                    "or as a pair of strings."
+                )
             found = self._cut(parts, length)
             tokens[i, : len(found)], types[i, : len(found)] = found.ids, found.type_ids
         check_embedded(self, tokens)
@@ -122,7 +131,10 @@ class Tokenizer:
             return self.inner.encode(*([texts] if takes_tuples and texts[1:] else texts), **options)
 
         if length <= len(encode(("",) * len(parts))):
-            raise ValueError(f"length={length} leaves no room beside the tokens that the model adds; raise it.")
+            raise ValueError(
+                f"length={length} leaves no room for text beside the special tokens that the tokenizer adds. Raise "
+                "length."
+            )
         if takes_tuples:
             return encode(parts, truncation=library.Truncation(max_length=length, direction=self.truncation_side))
         self.inner.enable_truncation(length, direction=self.truncation_side)
@@ -195,13 +207,14 @@ def _model_folder(where: str, folder: Path) -> Path:
         if _hub.has_tokenizer(folder):
             warn(
                 DoubtfulModel,
-                f"{where}: its base model {base!r} was not found, and may pad with another token",
+                f"{where}: the adapter's base model {base!r} was not found, so the tokenizer's padding token may "
+                "differ from the model's",
                 "Correct base_model_name_or_path in adapter_config.json",
             )
             return folder
         raise ValueError(
-            f"{where}: its base model {base!r} was not found; correct base_model_name_or_path in "
-            "adapter_config.json, or load the tokenizer of the base model."
+            f"{where}: the adapter's base model {base!r} was not found. Correct base_model_name_or_path in "
+            "adapter_config.json, or load the tokenizer of the base model directly."
         ) from error
 
 
@@ -230,8 +243,8 @@ def check_embedded(tokenizer: Tokenizer, tokens: np.ndarray) -> None:
             DoubtfulData,
             f"the token {tokenizer.inner.id_to_token(largest)!r} has the number {largest}, and the model has only "
             f"{tokenizer.embedded} embeddings, so results will be NaN",
-            "Remove it from the texts and the template, or call resize_token_embeddings in transformers and save the "
-            "model again",
+            "Remove this token from the texts and the chat template, or call resize_token_embeddings in transformers "
+            "and save the model again",
         )
 
 
@@ -241,7 +254,10 @@ def as_messages(text: str | Messages, role: str) -> Messages:
         return [{"role": role, "content": text}]
     messages: list[Any] = list(text) if isinstance(text, Sequence | np.ndarray) else []
     if not messages or not all(isinstance(message, Mapping) and "role" in message for message in messages):
-        raise ValueError(f"{_validate.shown(text)} is no conversation; give a text, or messages with role and content.")
+        raise ValueError(
+            f"{_validate.shown(text)} is neither a text nor a conversation. Give a string, or a list of messages with "
+            "the keys 'role' and 'content'."
+        )
     return messages
 
 
@@ -249,8 +265,8 @@ def template_of(tokenizer: Tokenizer) -> ChatTemplate:
     """The chat template, which a conversation needs."""
     if tokenizer.template is None:
         raise ValueError(
-            "this model has no chat template for messages and tools; give plain texts, take a chat model, or save a "
-            "template as chat_template.jinja in the model's folder."
+            "this model has no chat template, which conversations and tools need. Give plain texts, use a chat model, "
+            "or save a template as chat_template.jinja in the model's folder."
         )
     if isinstance(tokenizer.template, ChatTemplate):
         return tokenizer.template

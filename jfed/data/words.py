@@ -117,7 +117,9 @@ def shakespeare_words(
     """
     _validate.at_least_one("shakespeare_words", "length", length, "20 is usual")
     if max_examples is not None:
-        _validate.at_least_one("shakespeare_words", "max_examples", max_examples, "leave it out to keep roles whole")
+        _validate.at_least_one(
+            "shakespeare_words", "max_examples", max_examples, "leave it out to make each role one client"
+        )
     speeches = natural.speeches()
     clients = list(dict.fromkeys(row["role"] for row in speeches))
     number = {name: i for i, name in enumerate(clients)}
@@ -190,7 +192,9 @@ def _split(
     sentences_of = functools.cache(_sentences)
     rows = np.flatnonzero([bool(sentences_of(text)) for text in texts])
     share, test = (test, None) if isinstance(test, float) else (_HELD_OUT, test)
-    _validate.within("read_words", "test", share, 1e-9, 1 - 1e-9, "0.2 is usual")
+    _validate.within(
+        "read_words", "test", share, 1e-9, 1 - 1e-9, "it is the fraction of texts to hold out, and 0.2 is usual"
+    )
     is_test = _last_of_each(who[rows], share) if test is None else np.zeros(len(rows), bool)
     raw = {
         "train": [texts[i] for i in rows[~is_test]],
@@ -202,7 +206,10 @@ def _split(
         characters = _needs_characters(raw, vocabulary)
     parts = {name: [sentences_of(_unspaced.spaced(x) if characters else x) for x in part] for name, part in raw.items()}
     if not (any(parts["train"]) and any(parts["test"])):
-        raise ValueError("read_words: no texts are left to train or to test on. Give an author two texts, or `test`.")
+        raise ValueError(
+            "read_words: the training set or the test set has no texts. Give an author two texts or more, so that one "
+            "can be held out, or pass a table of test texts as test=."
+        )
     words = _vocabulary(vocabulary, parts["counted"])
     number = {word: i for i, word in enumerate(words)}
 
@@ -215,8 +222,12 @@ def _split(
     train = examples("train", who[rows[~is_test]])
     labels = (train.examples if isinstance(train, Population) else train)["y"]
     if (unknown := float(np.sum(labels == UNKNOWN) / np.sum(labels >= 0))) > 0.5:
-        what = f"read_words: {100 * unknown:.0f} % of the words are unknown"
-        messages.warn(messages.DoubtfulData, what, "Keep a larger vocabulary, and part the words by spaces")
+        what = f"read_words: {100 * unknown:.0f} % of the words are unknown (not in the vocabulary)"
+        messages.warn(
+            messages.DoubtfulData,
+            what,
+            "Give a larger vocabulary=, and make sure that spaces separate the words in the texts",
+        )
     counted_on = vocabulary_of if is_part and not isinstance(vocabulary, Sequence) else "elsewhere"
     return Words(train, examples("test", who[rows[is_test]] if test is None else None), words, clients, counted_on)
 
@@ -224,13 +235,16 @@ def _split(
 def _needs_characters(texts: dict[str, Sequence[str]], vocabulary: Any) -> bool:
     """Only the given words or the "counted" texts decide, so that a public vocabulary does not depend on clients."""
     if _unspaced.are_characters(vocabulary) if _is_list(vocabulary) else _unspaced.lack_spaces(texts["counted"]):
-        messages.note("Scripts without spaces are cut into characters. Give characters=False to keep their words.")
+        messages.note(
+            "Text in scripts without spaces, such as Chinese or Thai, is split into single characters. Give "
+            "characters=False to split only at spaces and punctuation."
+        )
         return True
     for part in ("train", "test"):
         if _unspaced.are_mostly_phrases(texts[part]):
             raise ValueError(
-                f"read_words: the texts to {part} on have no spaces between words, unlike those of the vocabulary. "
-                "Give characters=True to cut all into characters."
+                f"read_words: the texts to {part} on have no spaces between words, but the vocabulary consists of "
+                "whole words. Give characters=True to split such texts into single characters."
             )
     return False
 

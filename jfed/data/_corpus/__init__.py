@@ -43,11 +43,21 @@ def splits_of(source: str | os.PathLike) -> _splits.Splits:
         splits = _splits.by_names(paths[0], _splits.in_order(files) if holds_tokens(files[0]) else files)
     named = {_splits.split_of(Path(path.name)) for path in splits.train}
     if "train" in named and named & {"validation", "test"}:
-        what = f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus"
+        what = (
+            f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus, which mixes the "
+            "splits"
+        )
         messages.warn(messages.DoubtfulData, what, "Give a pattern for the files of one split, as in 'train*.txt'")
     if splits.others:
-        what = f"{source}: {len(splits.others)} files name no split and are left out, such as {splits.others[0].name}"
-        messages.warn(messages.DoubtfulData, what, "Add 'train' to their names, or give a pattern")
+        what = (
+            f"{source}: {len(splits.others)} files are left out because their names contain no split (train, val or "
+            f"test), such as {splits.others[0].name}"
+        )
+        messages.warn(
+            messages.DoubtfulData,
+            what,
+            "To train on them, add 'train' to their names, or give a glob pattern that matches all training files",
+        )
     if "," not in os.fspath(source):  # a list has what its author wants
         _check_complete([*splits.train, *splits.validation, *splits.test], is_folder=paths[0].is_dir())
     return splits
@@ -57,7 +67,10 @@ def _check_complete(shards: Sequence[Path], *, is_folder: bool) -> None:
     absent = _splits.missing(shards)
     if absent is None or os.path.exists(absent):
         return
-    what, fix = f"{absent}: this shard is missing", "Fetch it, or list the others with commas to train without it"
+    what, fix = (
+        f"{absent}: this shard is missing from the numbered files",
+        "Download the shard, or list the other shards, separated by commas, to train without it",
+    )
     if is_folder and holds_tokens(shards[0]):
         raise ValueError(f"{what}. {fix}.")
     messages.warn(messages.DoubtfulData, what, fix)
@@ -96,26 +109,41 @@ def read(
     """
     tokenizer = "characters" if tokenizer is None else tokenizer
     if not isinstance(tokenizer, Tokenizer) and tokenizer not in ("characters", "bytes"):
-        raise ValueError(f"tokenizer={_validate.shown(tokenizer)}: give 'characters', 'bytes' or a data.Tokenizer.")
+        raise ValueError(
+            f"tokenizer={_validate.shown(tokenizer)}: tokenizer must be 'characters', 'bytes' or a data.Tokenizer."
+        )
     characters = like.characters if like and tokenizer == "characters" else ""
     paths = [_files.located(path) for path in _shards.paths_in(source)]
     for path in paths:
         if not path.exists():
-            raise ValueError(f"{path}: there is no such file or folder; check the path.")
+            raise ValueError(f"{path}: there is no such file or folder. Correct the path.")
     if paths and all(map(holds_tokens, paths)):
         if separator is not None:
-            raise ValueError(f"{paths[0]}: a file of tokens has no rows to join; leave out join_rows.")
+            raise ValueError(
+                f"{paths[0]}: this file is already tokenised, so it has no rows to join. Leave out join_rows."
+            )
         if client is not None:
-            raise ValueError(f"{paths[0]}: a file of tokens has no column {client!r}; leave out client=.")
+            raise ValueError(
+                f"{paths[0]}: this file is already tokenised, so it has no column {client!r}. Leave out client=."
+            )
         return _of_tokens(paths, token_dtype, _encoders.vocabulary(tokenizer, characters), characters)
 
     texts = _documents.Texts(source, paths, text=text or "text", client=client, encoding=encoding, separator=separator)
     if token_dtype is not None:
-        raise ValueError(f"{texts.where}: token_dtype= is for .bin files; leave it out, or rename the file to .bin.")
+        raise ValueError(
+            f"{texts.where}: token_dtype= applies only to .bin files of tokens, and this source is read as text. Leave "
+            "out token_dtype=, or rename the file to .bin if it contains tokens."
+        )
     if like and tokenizer == "characters" and not characters:
-        raise ValueError(f"{texts.where}: the training set has tokens, not characters; give its tokenizer=.")
+        raise ValueError(
+            f"{texts.where}: this is raw text, but the training set is already tokenised. Give the tokenizer of the "
+            "training set as tokenizer=."
+        )
     if isinstance(tokenizer, Tokenizer) and _encoders.end_of_document(tokenizer) is None:
-        raise ValueError("tokenizer: it has no end token; give that of a model that continues texts, such as GPT-2.")
+        raise ValueError(
+            "tokenizer: it has no end-of-text token, which is needed to separate documents. Give the tokenizer of a "
+            "causal language model, such as GPT-2."
+        )
     return _store.tokenised(texts, tokenizer, characters)
 
 
@@ -146,6 +174,7 @@ def _check_other_vocabulary(path: Path, stated: _token_files.Stated, vocabulary:
     first = _token_files.mapped(path / "train.bin" if path.is_dir() else path, token_dtype)[: 2**20]
     if stated.is_certain or 0.98 * stated.size <= first.max() < stated.size:
         raise ValueError(
-            f"{path}: its tokens have a vocabulary of {stated.size:,} ({stated.evidence}), and the model or its "
-            f"tokenizer has {vocabulary:,}. Give the texts, or a model with the tokenizer that wrote the file."
+            f"{path}: its tokens have a vocabulary of {stated.size:,} ({stated.evidence}), but the model or its "
+            f"tokenizer has {vocabulary:,}. Give the raw texts instead, or use a model whose tokenizer produced this "
+            "file."
         )

@@ -61,8 +61,8 @@ class Texts:
         for file in self._files:
             _check_shard(file)
         if len(self._files) > 1 and (empty := [file for file in self._files if not file.stat().st_size]):
-            what = f"{empty[0]}: it is empty ({len(empty)} of {len(self._files)} shards are)"
-            messages.warn(messages.DoubtfulData, what, "Fetch it again, or delete it")
+            what = f"{empty[0]}: this shard is empty (empty shards: {len(empty)} of {len(self._files)})"
+            messages.warn(messages.DoubtfulData, what, "Download the empty shards again, or delete them")
 
     def __iter__(self) -> Iterator[Document]:
         if self._separator is None:
@@ -120,8 +120,8 @@ class Texts:
         if suffix in _TABLES:
             return _table_rows(_frames.read(path, self._asked, self._form))
         if self._asked.names != ["text"]:
-            fix = "leave out text= and client=, or rename it to .csv or .jsonl if it is a table"
-            raise ValueError(f"{path}: a plain text has no column {self._asked.names[-1]!r}; {fix}.")
+            fix = "leave out text= and client=, or rename the file to .csv or .jsonl if it is a table"
+            raise ValueError(f"{path}: a plain text file has no column {self._asked.names[-1]!r}; {fix}.")
         has_text = any(block.strip() for block in _plain_blocks(path, encoding))
         return [Document(str(path), "", _plain_blocks(path, encoding), is_file=True)] if has_text else []
 
@@ -131,12 +131,15 @@ class Texts:
             with contextlib.suppress(UnicodeDecodeError):
                 text = text.decode()
         if not isinstance(text, str):
-            fix = "save it as a string, or name another column by text="
+            fix = "save the value as a string, or give another column as text="
             raise ValueError(f"{place}: {self.text!r} is {_validate.shown(text)}, not a text; {fix}.")
         if self.client is not None:
             cell = row[self.client]
             if _cells.is_nested(cell) or _cells.is_blank(cell):
-                raise ValueError(f"{place}: {self.client!r} is {_validate.shown(cell)}; give each row one client.")
+                raise ValueError(
+                    f"{place}: {self.client!r} is {_validate.shown(cell)}, which is not a client id; give each row one "
+                    "client name or number."
+                )
             client = _names.word(cell).strip()
         text = _messages.encodable(text).replace("\r\n", "\n").replace("\r", "\n")
         return Document(place, client, (text[start : start + BLOCK] for start in range(0, len(text), BLOCK)))
@@ -178,11 +181,17 @@ def shards_of(path: Path) -> list[Path]:
         if suffix in {".txt", *_TABLES, *_TOKENS} and file.is_file():
             formats.setdefault(suffix, []).append(file)
     if not formats:
-        raise ValueError(f"{path}: it has no train.bin, and no .txt, .jsonl or .parquet file; name the files to read.")
+        raise ValueError(
+            f"{path}: the folder has no train.bin, and no .txt, .jsonl or .parquet file. Give the paths of the files "
+            "to read."
+        )
     shards = max(formats.values(), key=lambda group: sum(file.stat().st_size for file in group))
     if others := sorted({*files} - {*shards}):
-        what = f"{path}: {len(others)} of its {len(files)} files are left out, such as {others[0].name}"
-        messages.warn(messages.Notice, what, "Give a list of files to choose others")
+        what = (
+            f"{path}: {len(others)} of its {len(files)} files are left out, such as {others[0].name}, because only the "
+            "folder's main file format is read"
+        )
+        messages.warn(messages.Notice, what, "To read other files, give a list of their paths")
     return shards
 
 
@@ -191,7 +200,10 @@ def _check_shard(path: Path) -> None:
     if path.suffix.lower() == ".npy":
         _token_files.map_npy(path)  # which says why it holds no tokens
     if _suffix(path) in _TOKENS:
-        raise ValueError(f"{path}: tokens are read uncompressed, and apart from texts; unpack it, or leave it out.")
+        raise ValueError(
+            f"{path}: a file of tokens cannot be read if it is compressed or listed together with text files. Unpack "
+            "the file, and give either only token files or only text files."
+        )
 
 
 def _blocks(path: Path, file: TextIO) -> Iterator[str]:
@@ -251,9 +263,14 @@ def _json_row(path: Path, number: int, line: str) -> dict[str, Any]:
         error.lineno = number
         raise _records._syntax_error(path, error, number) from error
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path}, line {number}: a value is too long or nested too deeply; delete it.") from error
+        raise ValueError(
+            f"{path}, line {number}: a JSON value is too long or nested too deeply to parse. Delete this line."
+        ) from error
     if not isinstance(row, dict):
-        raise ValueError(f"{path}, line {number}: {_validate.shown(row)} is not a row; write it as an object.")
+        raise ValueError(
+            f"{path}, line {number}: {_validate.shown(row)} is not a JSON object. Write each line as an object, such "
+            f'as {{"text": "..."}}.'
+        )
     return row
 
 

@@ -93,8 +93,10 @@ def _by_characters(documents: Iterable[Document], characters: str) -> Iterator[R
                 unknown = int(tokens.argmin())
                 line += block.count("\n", 0, unknown)
                 place = f"{document.place}, line {line}" if document.is_file else document.place
-                fix = "remove it, or give tokenizer='bytes'"
-                raise ValueError(f"{place}: the character {block[unknown]!r} is not in the training set; {fix}.")
+                fix = "Remove the character, or give tokenizer='bytes'"
+                raise ValueError(
+                    f"{place}: the character {block[unknown]!r} is not in the training set, so it has no token. {fix}."
+                )
             line += block.count("\n")
             yield document.client, tokens
 
@@ -127,7 +129,10 @@ def _by_tokenizer(documents: Iterable[Document], tokenizer: Tokenizer) -> Iterat
 def _check_characters(piece: _Piece, tokenizer: Tokenizer) -> None:
     """A tokenizer of characters would silently drop those that it does not know."""
     if unknown := [character for character in set(piece.text) if not _ids(tokenizer, character)]:
-        raise ValueError(f"{piece.document.place}: the tokenizer has no token for {min(unknown)!r}; remove it.")
+        raise ValueError(
+            f"{piece.document.place}: the tokenizer has no token for {min(unknown)!r}. Remove this character from the "
+            "text."
+        )
 
 
 def _batches(pieces: Iterable[_Piece]) -> Iterator[list[_Piece]]:

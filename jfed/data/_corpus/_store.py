@@ -62,7 +62,7 @@ def tokenised(texts: Texts, tokenizer: Tokenizer | str, characters: str) -> Corp
     collect = _in_memory if texts.is_small() else _in_cache
     tokens, index, scan = collect(texts, tokenizer, characters)
     if index.left_out:
-        messages.warn(messages.DoubtfulData, index.left_out, "Fill it in, or delete these rows")
+        messages.warn(messages.DoubtfulData, index.left_out, "Fill in the missing texts, or delete these rows")
     if doubt := _names.two_spellings(texts.where, texts.client or "", index.clients):
         messages.warn(messages.DoubtfulData, doubt)
     bounds, size = np.array(index.bounds, np.int64), _encoders.vocabulary(tokenizer, index.characters)
@@ -86,8 +86,10 @@ def _in_cache(texts: Texts, tokenizer: Tokenizer | str, characters: str) -> _Ent
         with _locked(path):
             return _load(path) or _build(path, texts, tokenizer, characters)
     except OSError as error:
-        fix = "make room, or set JFED_CACHE to another folder"
-        raise ValueError(f"{path.parent}: the tokens cannot be written there ({error}); {fix}.") from error
+        fix = "Free some disk space, or set JFED_CACHE to another folder"
+        raise ValueError(
+            f"{path.parent}: the tokenised corpus cannot be written to this cache folder ({error}). {fix}."
+        ) from error
 
 
 def _key(texts: Texts, tokenizer: Tokenizer | str, characters: str) -> str:
@@ -164,7 +166,7 @@ def _write(texts: Texts, tokenizer: Tokenizer | str, characters: str, target: IO
     else:
         clients, counts = _write_by_client(runs, dtype, target, scratch)
     if not target.tell():
-        raise ValueError(f"{texts.where}: it has no text; export it again, or name another file or column.")
+        raise ValueError(f"{texts.where}: no text was found in it; give a file or a text column that is not empty.")
     return _Index(dtype.name, [0, *np.cumsum(counts).tolist()], clients, characters, texts.left_out)
 
 

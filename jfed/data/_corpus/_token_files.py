@@ -29,12 +29,12 @@ _SAMPLE = 2**20  # bytes from which the integer type is judged
 _HEADER = 1024  # bytes of llm.c, which start with three int32: a magic number, a version, and the number of tokens
 _WIDTHS = {20240520: (2, 4), 20240801: (4,)}  # by magic numbers; forks write uint32 under that of GPT-2
 _TOKENIZERS = {20240520: ("GPT-2's", 50257, 2), 20240801: ("Llama 3's", 128256, 4)}  # with their sizes and widths
-_SAVE = "save the tokens by np.save('tokens.npy', tokens)"
+_SAVE = "save the tokens with np.save('tokens.npy', tokens)"
 _OTHER_FILES = {
-    b"PK\3\4": f"a ZIP archive, as torch.save writes it; load it, and {_SAVE}",
-    b"\x80\x02\x8a\x0a": f"a pickle of torch.save; load it, and {_SAVE}",
-    b"\x80\x04\x95": f"a pickle; load it, and {_SAVE}",
-    b"\x80\x05\x95": f"a pickle; load it, and {_SAVE}",
+    b"PK\3\4": f"a ZIP archive, as torch.save writes it; load it yourself, and {_SAVE}",
+    b"\x80\x02\x8a\x0a": f"a pickle of torch.save; load it yourself, and {_SAVE}",
+    b"\x80\x04\x95": f"a pickle; load it yourself, and {_SAVE}",
+    b"\x80\x05\x95": f"a pickle; load it yourself, and {_SAVE}",
     b"\x1f\x8b\x08": "compressed by gzip; unpack it",
 }
 
@@ -85,26 +85,35 @@ def read(path: Path, token_dtype: str | None) -> tuple[np.ndarray, Scan]:
     if tokens.nbytes <= SMALL:
         tokens = np.array(tokens, tokens.dtype.newbyteorder("="))
     elif not tokens.dtype.isnative:
-        raise ValueError(f"{path}: its byte order is not this machine's; load it, and save tokens.astype('uint32').")
+        raise ValueError(
+            f"{path}: the tokens are stored in a byte order that differs from this machine's. Load them with np.load, "
+            "and save them again with np.save(path, tokens.astype('uint32'))."
+        )
     return tokens, checked(path, scan_file(path, tokens))
 
 
 def mapped(path: Path, token_dtype: str | None) -> np.memmap:
     """Maps a file of at least one token."""
     if token_dtype is not None and token_dtype not in _DTYPES:
-        raise ValueError(f"token_dtype={token_dtype!r}: choose one of {', '.join(_DTYPES)}.")
+        raise ValueError(f"token_dtype={token_dtype!r}: token_dtype must be one of {', '.join(_DTYPES)}.")
     tokens: Any = _map(path, token_dtype)
     if not len(tokens):
-        raise ValueError(f"{path}: it has no tokens; write or fetch it again.")
+        raise ValueError(f"{path}: it has no tokens; download the file again, or tokenise the corpus again.")
     return tokens
 
 
 def checked(path: Path, result: Scan) -> Scan:
     """The scan of a file, unless it shows numbers that are no tokens."""
     if result.smallest < 0:
-        raise ValueError(f"{path}: it has the negative token {result.smallest}; save it without padding and masks.")
+        raise ValueError(
+            f"{path}: it has the negative token {result.smallest}, but token ids start at 0; save the tokens without "
+            "padding or label masks."
+        )
     if result.largest > _LARGEST:
-        raise ValueError(f"{path}: it has the token {result.largest}, above the limit of {_LARGEST}; write it again.")
+        raise ValueError(
+            f"{path}: it has the token id {result.largest}, above the limit of {_LARGEST}, so the file is probably "
+            "damaged or read with the wrong dtype. Correct token_dtype, or tokenise the corpus again."
+        )
     return result
 
 
@@ -120,7 +129,9 @@ def stated_vocabulary(path: Path) -> Stated | None:
         magic, _, count = np.frombuffer(_files.part(path, 0, 12).ljust(12, b"\0"), "<i4").tolist()
         name, size, width = _TOKENIZERS[magic]
         return (
-            Stated(size, f"its header names {name}", False) if path.stat().st_size == _HEADER + count * width else None
+            Stated(size, f"its header indicates {name} tokenizer", False)
+            if path.stat().st_size == _HEADER + count * width
+            else None
         )
     meta = path.with_name("meta.pkl")
     if path.name not in ("train.bin", "val.bin") or not meta.is_file():
@@ -129,7 +140,7 @@ def stated_vocabulary(path: Path) -> Stated | None:
         values = (value for code, value, _ in pickletools.genops(_files.part(meta, 0, 256)) if "PUT" not in code.name)
         after = itertools.dropwhile(lambda value: value != "vocab_size", values)
         size = next((value for value in after if isinstance(value, int)), 0)
-        return Stated(size, f"{meta.name} beside it says so", True) if size else None
+        return Stated(size, f"according to the {meta.name} beside it", True) if size else None
     return None
 
 
@@ -169,7 +180,7 @@ def remembered(path: Path, what: str, compute: Callable[[], Any]) -> Any:
 def refuse_pointer(path: Path) -> None:
     """Raises a `ValueError` for the file that Git leaves in place of a large one."""
     if _files.part(path, 0, len(_LFS_POINTER)) == _LFS_POINTER:
-        raise ValueError(f"{path}: this is a pointer of Git LFS; fetch the file by `git lfs pull`.")
+        raise ValueError(f"{path}: this is a Git LFS pointer, not the data; download the file with `git lfs pull`.")
 
 
 def map_npy(path: Path) -> np.ndarray:
@@ -177,9 +188,14 @@ def map_npy(path: Path) -> np.ndarray:
     try:
         tokens = np.lib.format.open_memmap(path, "r")
     except (ValueError, SyntaxError, tokenize.TokenError) as error:  # NumPy parses the header as Python
-        raise ValueError(f"{path}: it is cut short or not an array of numbers; fetch it again, or {_SAVE}.") from error
+        raise ValueError(
+            f"{path}: the file is cut short or is not an array of numbers; download it again, or {_SAVE}."
+        ) from error
     if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-        raise ValueError(f"{path}: it holds {tokens.dtype}{list(tokens.shape)}; save integers with one axis.")
+        raise ValueError(
+            f"{path}: it contains an array {tokens.dtype}{list(tokens.shape)}, but tokens must be integers with one "
+            "axis; save a flat array of token ids."
+        )
     return tokens
 
 
@@ -195,7 +211,10 @@ def _map(path: Path, token_dtype: str | None) -> np.ndarray:
         for width in widths:
             if size == _HEADER + count * width:
                 return np.memmap(path, f"<u{width}", "r", _HEADER)
-        raise ValueError(f"{path}: its header announces {count} tokens, but it has {size} bytes; fetch it again.")
+        raise ValueError(
+            f"{path}: its header announces {count} tokens, which does not match its size of {size} bytes; the file is "
+            "damaged, so download it again."
+        )
     if token_dtype not in ("uint8", "uint16"):  # of these, any bytes may be tokens
         _refuse_other_file(path, start)
     return np.memmap(path, _checked_dtype(path, start, size, token_dtype), "r")
@@ -204,10 +223,13 @@ def _map(path: Path, token_dtype: str | None) -> np.ndarray:
 def _refuse_other_file(path: Path, start: bytes) -> None:
     for mark, what in _OTHER_FILES.items():
         if start.startswith(mark):
-            raise ValueError(f"{path}: it is {what} (or give token_dtype=uint16 if it does hold raw tokens).")
+            raise ValueError(f"{path}: the file is {what}. If it does contain raw tokens, give token_dtype=uint16.")
     is_printable = not re.search(rb"[\x00-\x08\x0e-\x19]", start) and (start.isascii() or len(start) >= 128)
     if is_printable or start.startswith(codecs.BOM_UTF16_LE):
-        raise ValueError(f"{path}: it holds text, not tokens; rename it to .txt, or give token_dtype=uint8 for bytes.")
+        raise ValueError(
+            f"{path}: it holds text, not tokens; rename the file to .txt, or give token_dtype=uint8 to use its bytes "
+            "as tokens."
+        )
 
 
 def _checked_dtype(path: Path, start: bytes, size: int, token_dtype: str | None) -> np.dtype:
@@ -216,18 +238,20 @@ def _checked_dtype(path: Path, start: bytes, size: int, token_dtype: str | None)
     if size % dtype.itemsize:
         fitting = "uint8" if size % likely.itemsize else likely
         raise ValueError(
-            f"{path}: its {size} bytes are not a whole number of {dtype.name} tokens; fetch it again if it is cut "
-            f"short, or give its type, such as token_dtype={fitting}."
+            f"{path}: its {size} bytes are not a whole number of {dtype.name} tokens; download the file again if it is "
+            f"truncated, or give the right dtype, such as token_dtype={fitting}."
         )
     if likely.itemsize == dtype.itemsize:
         return dtype
     doubt = f"{path}: its tokens look like {likely}, not {dtype.name}"
     if token_dtype is None:
-        raise ValueError(f"{doubt}; give token_dtype={likely}, or token_dtype=uint16 if you are sure.")
+        raise ValueError(
+            f"{doubt}; give token_dtype={likely}, or token_dtype=uint16 if you are sure that they are uint16."
+        )
     if np.abs(np.frombuffer(start, dtype).astype(np.float64)).max() > _LARGEST:
         raise ValueError(f"{doubt}; give token_dtype={likely}.")
     if dtype.itemsize > 1:  # any bytes are tokens
-        messages.note(f"{doubt}; they are read as token_dtype= declares.")
+        messages.note(f"{doubt}. They are still read as {dtype.name}, because token_dtype says so.")
     return dtype
 
 

@@ -62,11 +62,13 @@ class Joined:
         try:
             tokens = np.fromfile(shard.path, shard.dtype, count, offset=offset)
         except OSError as error:
-            raise ValueError(f"{shard.path}: it cannot be read ({error.strerror}); restore it, and resume.") from error
+            raise ValueError(
+                f"{shard.path}: this shard cannot be read ({error.strerror}). Restore the file, and resume the run."
+            ) from error
         if len(tokens) < count or tokens.min() < 0 or tokens.max() >= self.vocabulary:
             raise ValueError(
-                f"{shard.path}: it is cut short, or has a token outside the vocabulary of {self.vocabulary}; fetch it "
-                "again, and resume."
+                f"{shard.path}: this shard is truncated, or has a token outside the vocabulary of {self.vocabulary}. "
+                "Download the shard again, and resume the run."
             )
         return tokens
 
@@ -80,8 +82,8 @@ def read(paths: Sequence[Path], token_dtype: str | None, vocabulary: int) -> tup
     for shard, scan in zip(shards, scans, strict=True):
         if not is_scanned and scan.largest >= vocabulary:
             raise ValueError(
-                f"{shard.path}: it has the token {scan.largest}, outside the vocabulary of {vocabulary}; fetch it "
-                "again, or give the tokenizer that wrote it."
+                f"{shard.path}: it has the token {scan.largest}, outside the vocabulary of {vocabulary}. Give the "
+                "tokenizer that produced this shard, or download the shard again if it is damaged."
             )
     largest = max(scan.largest for scan in scans) if is_scanned else vocabulary - 1
     joined = Joined(shards, largest + 1)

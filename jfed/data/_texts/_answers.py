@@ -74,8 +74,9 @@ def locate(template: ChatTemplate, messages: Messages, tools: Tools, ends: tuple
         spans = [_within_turn(text, turn, headers, ends) for turn in turns]
     if spans is None or len(spans) != count:
         raise ValueError(
-            "the chat template does not write each message of the assistant once and in order; check the roles, or "
-            "save another template as chat_template.jinja in the model's folder."
+            "the chat template does not write each message of the assistant once and in order, so the answers cannot "
+            "be located. Use only roles that the template supports, or save another template as chat_template.jinja in "
+            "the model's folder."
         )
     return text, [_through_end(text, span, ends) for span in spans]
 
@@ -85,11 +86,19 @@ def _warn_of_omissions(messages: Messages, text: str) -> None:
     opening = messages[0].get("content")
     words = opening.split() if messages[0]["role"] == "system" and isinstance(opening, str) else []
     if any(word.isalnum() and word not in text for word in words[:20]):
-        warn(DoubtfulData, "the chat template omits the system message", "Put it in the question")
+        warn(
+            DoubtfulData,
+            "the chat template omits the system message, so the model never sees it",
+            "Put the system text into the first user message",
+        )
     calls = [call for message in messages for call in message.get("tool_calls") or () if isinstance(call, Mapping)]
     function = calls[0].get("function", calls[0]) if calls else None
     if isinstance(function, Mapping) and str(function.get("name", "")) not in text:
-        warn(DoubtfulData, "the chat template omits tool calls", "Write them into the content")
+        warn(
+            DoubtfulData,
+            "the chat template omits tool calls, so the model never sees them",
+            "Write the tool calls as text into the content of the assistant's messages",
+        )
 
 
 @functools.lru_cache(maxsize=32)

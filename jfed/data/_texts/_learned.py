@@ -33,8 +33,8 @@ def learned_tokens(
     """
     if tokenizer.end is None:
         raise ValueError(
-            "read_texts: this model does not continue texts; give label=, the column of classes, or pass texts without "
-            "labels as strings to models.classify or tokenizer.batch."
+            "read_texts: this model does not predict next tokens, so it needs labels; give label= with the column of "
+            "classes. To classify texts without labels, pass them as strings to models.classify or tokenizer.batch."
         )
     if isinstance(text, str) and answer is None:
         tokens = tokenizer.encode(text, tools) if tools else tokenizer.prefix(text)  # `encode` refuses the tools

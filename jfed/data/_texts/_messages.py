@@ -18,7 +18,10 @@ Message = dict[str, Any]
 
 ROLES = ("system", "developer", "user", "assistant", "tool", "ipython")
 TOO_DEEP = f"is nested more than {_limits.NESTING} levels deep, which is the limit; flatten it"
-TOO_LONG = f"has more than {_limits.CHARACTERS:,} characters, which is the limit; split it"
+TOO_LONG = (
+    f"has more than {_limits.CHARACTERS:,} characters, which is the limit; shorten the text, or split it into several "
+    "rows"
+)
 
 _SPEAKERS = (
     {role: role for role in ROLES}
@@ -56,8 +59,8 @@ def conversation(cell: Any, from_arrow: bool) -> list[Message]:
     """
     cell = _plain(cell, from_arrow)
     if isinstance(cell, dict) and not _is_message(cell):
-        fix = "make columns of them by pandas.json_normalize"
-        raise ValueError(f"is no text, but an object with the keys {list(cell)!r:.100}; {fix}")
+        fix = "turn the keys into columns with pandas.json_normalize"
+        raise ValueError(f"is not text, but an object with the keys {list(cell)!r:.100}; {fix}")
     return [_message(one) for one in (cell if isinstance(cell, list) else [cell])]
 
 
@@ -89,7 +92,10 @@ def _plain(value: Any, from_arrow: bool, depth: int = 0) -> Any:
 
 
 def _message(given: Any) -> Message:
-    misfit = "is no text and no conversation; each message needs role and content, or from and value"
+    misfit = (
+        "is neither text nor a conversation; in a conversation, each message needs role and content as keys (or from "
+        "and value)"
+    )
     if not isinstance(given, dict):
         raise ValueError(misfit)
     rest = {key: value for key, value in given.items() if value is not None}
@@ -117,7 +123,10 @@ def _content(content: Any, role: str) -> str:
         return json.dumps(content, ensure_ascii=False, default=str)  # the notation in which tools answer
     if others:
         kind = others[0].get("type", "object") if isinstance(others[0], dict) else type(others[0]).__name__
-        raise ValueError(f"has content of the type {kind!r:.40}, which is no text; write it as a string, or remove it")
+        raise ValueError(
+            f"has content of the type {kind!r:.40}, which is not text; write the message's content as a string, or "
+            "remove that content"
+        )
     return "".join(part["text"] for part in parts)
 
 
@@ -131,7 +140,7 @@ def _call(given: dict[str, Any]) -> dict[str, Any]:
     call = _as_function(given)
     function = call.get("function")
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-        raise ValueError("has a tool call without a name; give each a name and arguments")
+        raise ValueError("has a tool call without a name; give each tool call the keys 'name' and 'arguments'")
     return call | {"function": function | {"arguments": _arguments(function.get("arguments"))}}
 
 
@@ -161,7 +170,7 @@ def _objects(value: Any, what: str) -> list[dict[str, Any]]:
     value = _parsed(value, what) or []
     objects = [_parsed(one, what) for one in (value if isinstance(value, list) else [value])]
     if not all(isinstance(one, dict) for one in objects):
-        raise ValueError(f"has {what} that are no objects; write each as a JSON object")
+        raise ValueError(f"has {what} that are not JSON objects; write each of them as a JSON object")
     return objects
 
 
@@ -174,4 +183,4 @@ def _parsed(value: Any, what: str) -> Any:
     except RecursionError as error:
         raise ValueError(TOO_DEEP) from error
     except json.JSONDecodeError as error:
-        raise ValueError(f"has {what} in broken JSON, {value!r:.60}; correct them, or delete the row") from error
+        raise ValueError(f"has {what} in broken JSON ({value!r:.60}); correct the JSON, or delete the row") from error

@@ -24,7 +24,9 @@ def build(where: str, folder: Path, vocabulary: _hub.Vocabulary) -> Any:
     """Returns the library's tokenizer, which neither pads nor cuts."""
     library = _machine.optional("tokenizers", _hub.EXTRA)
     if vocabulary.options.get("split_special_tokens"):
-        raise ValueError(f"{where}: jfed does not compute split_special_tokens; remove it from tokenizer_config.json.")
+        raise ValueError(
+            f"{where}: jfed does not support split_special_tokens. Remove this setting from tokenizer_config.json."
+        )
     pipeline = vocabulary.stored or _from_vocabulary(where, folder, vocabulary)
     added = sorted(vocabulary.added.values(), key=lambda token: token["id"])
     try:
@@ -33,8 +35,9 @@ def build(where: str, folder: Path, vocabulary: _hub.Vocabulary) -> Any:
         return inner.compile() if hasattr(inner, "compile") else inner  # from tokenizers 1.0 on
     except Exception as error:  # the library raises nothing more specific
         raise ValueError(
-            f"{folder}: tokenizers {library.__version__} does not read its tokenizer ({_validate.shown(error, str)}); "
-            'fetch the files again or, if a step is not supported, run `pip install "tokenizers<1"`.'
+            f"{folder}: tokenizers {library.__version__} cannot load this model's tokenizer "
+            f"({_validate.shown(error, str)}). Download the files again or, if this version lacks a feature, run `pip "
+            "install 'tokenizers<1'`."
         ) from error
 
 
@@ -43,12 +46,14 @@ def _from_vocabulary(where: str, folder: Path, vocabulary: _hub.Vocabulary) -> J
     name = vocabulary.tokenizer_class
     if name == "BertTokenizer":
         if "unk_token" not in vocabulary.special:
-            fix = _hub.forced_download(folder / "vocab.txt") or "fetch it again"
-            raise ValueError(f"{folder / 'vocab.txt'}: it has no [UNK]; {fix}.")
+            fix = _hub.forced_download(folder / "vocab.txt") or "download the file again"
+            raise ValueError(
+                f"{folder / 'vocab.txt'}: this vocabulary has no [UNK] token, so the file is probably damaged; {fix}."
+            )
         model: Json = {"type": "WordPiece", "vocab": vocabulary.plain, "unk_token": vocabulary.special["unk_token"]}
         return {"version": "1.0", "model": model | {"continuing_subword_prefix": "##", "max_input_chars_per_word": 100}}
     if name not in _BYTE_LEVEL:
-        raise ValueError(f"{where}: jfed does not compute a {name} without tokenizer.json; take a model that has one.")
+        raise ValueError(f"{where}: jfed cannot build a {name} without tokenizer.json. Use a model that has this file.")
     lines = _hub.text(_hub.needed(where, folder / "merges.txt")).split("\n")
     merges = [line.split(" ", 2) for line in lines if line and not line.startswith("#version")]
     first, last = ([role] if vocabulary.options.get(f"add_{role}") else [] for role in ("bos_token", "eos_token"))

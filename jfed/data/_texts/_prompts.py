@@ -39,12 +39,16 @@ def with_text(cells: Cells, names: Sequence[str]) -> Cells:
     """Leaves out the rows in which all of these columns are blank, with a warning that counts them."""
     blank = np.all([[_cells.is_blank(cell) for cell in cells.frame[name].tolist()] for name in names], axis=0)
     if blank.all():
-        raise cells.error(names[0], blank, ", and no row is left; fill it in, or name another column.")
+        raise cells.error(
+            names[0],
+            blank,
+            ", and no other row has a text either. Fill in the texts, or give the name of another column.",
+        )
     if blank.any():
         warn(
             DoubtfulData,
             f"{cells.describe(names[0], blank)}, and such rows are left out",
-            "Fill it in to train on them",
+            "Fill in the missing texts to train on these rows",
         )
     return cells._replace(frame=cells.frame[~blank])
 
@@ -56,7 +60,11 @@ def texts(cells: Cells, name: str) -> list[Text]:
     is_scalar = np.array([_is_scalar(cell) and not _cells.is_blank(cell) for cell in written])
     if is_scalar.any():
         first = cells.describe(name, is_scalar)
-        warn(DoubtfulData, f"{first}, which is no text, and is read as Python prints it", "Save it as text")
+        warn(
+            DoubtfulData,
+            f"{first}, which is not text, so it is converted with str()",
+            "Store the column as strings to control how such values are written",
+        )
     return found
 
 
@@ -66,7 +74,10 @@ def plain_texts(cells: Cells, name: str, reason: str) -> list[str]:
     plain = [text for text in found if isinstance(text, str)]
     if len(plain) < len(found):
         row = [isinstance(text, str) for text in found].index(False)
-        raise ValueError(f"{cells.place(row)}: {name!r} holds a conversation; {reason} takes plain texts.")
+        raise ValueError(
+            f"{cells.place(row)}: {name!r} contains a conversation, but {reason} works only with plain texts. Give a "
+            "column of strings instead."
+        )
     return plain
 
 
@@ -124,7 +135,7 @@ def _converted(cells: Cells, name: str, convert: Callable[[Any], Any]) -> list[A
             errors.append((row, str(error)))
     if errors:
         row, cause = errors[0]
-        count = f" (the first of {len(errors)} rows that cannot be read)" if errors[1:] else ""
+        count = f". This is the first of {len(errors)} rows that cannot be read" if errors[1:] else ""
         raise ValueError(f"{cells.place(row)}: {name!r} {cause}{count}.")
     return found
 
@@ -143,13 +154,16 @@ def _text(cell: Any, cells: Cells) -> Text:
         try:
             cell = cell.decode()
         except UnicodeDecodeError as error:
-            raise ValueError("has bytes that are not UTF-8; decode them first") from error
+            raise ValueError("has bytes that are not UTF-8; decode them to strings first") from error
     if not isinstance(cell, str):
-        raise ValueError(f"is no text, but the {type(cell).__name__} {cell!s:.40}; save it as text")
+        raise ValueError(f"is not text, but the {type(cell).__name__} {cell!s:.40}; convert the column to strings")
     if len(cell) > _limits.CHARACTERS and cells.unit != "file":
         raise ValueError(_messages.TOO_LONG)
     if _messages.is_written_out(cell):
-        raise ValueError("is a conversation as text; save the lists themselves, as Parquet or JSON lines")
+        raise ValueError(
+            "is a conversation as text (a list of messages saved as one string); save the messages as real lists, in a "
+            "Parquet or JSON Lines file"
+        )
     return _messages.encodable(cell).replace("\r\n", "\n")
 
 
@@ -163,9 +177,9 @@ def _warn_of_arguments(cells: Cells, prompts: Sequence[Prompt]) -> None:
         if others := [arguments for arguments in given if not isinstance(arguments, dict)]:
             warn(
                 DoubtfulData,
-                f"{cells.place(row)}: the arguments {others[0]!r:.60} of a tool call are no JSON object, and the chat "
-                "template gets them as they are",
-                "Correct them if they are damaged",
+                f"{cells.place(row)}: the arguments {others[0]!r:.60} of a tool call are not a JSON object, so they "
+                "are passed to the chat template unchanged",
+                "If this is not intended, write the arguments as a JSON object",
             )
             return
 
@@ -176,8 +190,8 @@ def _warn_of_roles(cells: Cells, prompts: Sequence[Prompt]) -> None:
         if unknown := roles - {*_messages.ROLES}:
             warn(
                 DoubtfulData,
-                f"{cells.place(row)}: messages of the role {min(unknown)!r:.40} are not learned, and the chat "
-                "template may skip them",
-                "Call it system, user, assistant or tool",
+                f"{cells.place(row)}: the role {min(unknown)!r:.40} is unknown, so its messages do not count in the "
+                "loss, and the chat template may skip them",
+                "Rename the role to system, user, assistant or tool",
             )
             return

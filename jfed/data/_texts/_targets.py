@@ -81,8 +81,11 @@ def _labels_in(cells: _cells.Cells, column: str, missing: Sequence[str]) -> list
     """The label of each row; "" where it is -100 or among `missing`."""
     labels = _names.words(cells, column)
     if "" in labels and "" not in missing:
-        fix = "fill it in, delete the row if it holds totals or units, or give missing='' for rows without a label"
-        raise cells.error(column, [not label for label in labels], f"; {fix}.")
+        fix = (
+            "Fill in the label, delete the row if it contains totals or units, or give missing='' to allow rows "
+            "without a label"
+        )
+        raise cells.error(column, [not label for label in labels], f". {fix}.")
     marks = {_classes.name_of(mark).casefold() for mark in (*missing, _labels.NO_LABEL)}
     absent = {label for label in {*labels} if _classes.name_of(label).casefold() in marks}
     return ["" if label in absent else label for label in labels]
@@ -110,15 +113,25 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     are_strings = not cells.separator and all(isinstance(cell, str) for cell in cells.frame[column].tolist())
     sign = _sign_of_classes(counts, are_strings)
     if sign and not known.are_scores and known.decimal is None:
-        found = f"{cells.where}: {column!r} is read as classes, since it has {sign}"
-        messages.warn(messages.DoubtfulData, found, "Give classes=1 if they are scores, or else list them in classes=")
+        found = f"{cells.where}: {column!r} is read as classes, not as regression scores, since it has {sign}"
+        messages.warn(
+            messages.DoubtfulData,
+            found,
+            "Give classes=1 if the values are scores, or else list the classes in classes=",
+        )
         return None
     wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
     if any(wrong):
-        fix = "correct it, add it to missing=, give decimal= for its sign, or list the labels in classes="
-        raise cells.error(column, wrong, f", but scores must be plain numbers; {fix}.")
+        fix = (
+            "Correct the value, add it to missing=, or give decimal=',' for a decimal comma. If the labels are "
+            "classes, list them in classes="
+        )
+        raise cells.error(column, wrong, f", but regression scores must be plain numbers. {fix}.")
     if not known.are_scores:
-        messages.note(f"{cells.where}: {column!r} is read as scores. If its values are classes, list them in classes=.")
+        messages.note(
+            f"{cells.where}: {column!r} is read as scores for regression. If its values are classes, list them in "
+            "classes=."
+        )
     return np.array(values, np.float32)[:, None]
 
 
@@ -132,11 +145,11 @@ def _sign_of_classes(counts: Counter[str], are_strings: bool) -> str:
     if len(counts) <= min(_names.FEW, counts.total() / 10):
         return f"only {len(counts)} different values"
     if are_strings and min(counts.values()) >= _OFTEN and not _is_scale(counts):
-        return "strings that all recur"
+        return "only strings, each of which occurs often"
     if _OFTEN * len(counts) <= counts.total() and all(map(_DIAGNOSIS.fullmatch, counts)) and not _is_scale(counts):
         return f"recurring codes such as {min(counts)}"
     sections = [label for label in counts if re.fullmatch(r"\d+\.[1-9]", label) and f"{label}0" in counts]
-    return f"both {sections[0]} and {sections[0]}0" if sections else ""
+    return f"both {sections[0]} and {sections[0]}0, which look like section numbers" if sections else ""
 
 
 def _is_scale(labels: Collection[str]) -> bool:
@@ -164,9 +177,10 @@ def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]
         return outputs if skips_a_class else []
     messages.warn(
         messages.DoubtfulData,
-        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, so its head may not fit these "
-        "labels",
-        "List them in classes=, in the order of its outputs or for a new head",
+        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, a label of the data, so the "
+        "pretrained head may not fit these labels",
+        "List the data's labels in classes=, in the order of the model's outputs, or in any order if you train a new "
+        "head",
     )
     return [*classes, *others] if len({*number.values()}) == len(classes) else []
 
@@ -175,25 +189,44 @@ def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> Non
     """Warns of labels that are probably no class of their own."""
     found = {*labels} - {""}
     if message := _names.two_spellings(cells.where, column, found):
-        messages.warn(messages.DoubtfulData, message, "Otherwise list the classes in classes=")
-    _names.warn_of_marks(cells.where, column, found, "add it to missing= if it does, or else list all in classes=")
+        messages.warn(messages.DoubtfulData, message, "If they are different classes, list all classes in classes=")
+    _names.warn_of_marks(
+        cells.where,
+        column,
+        found,
+        "If it marks a missing label, add it to missing=. If it is a class, list all classes in classes=",
+    )
     words = {label for label in found if _cells.number(label, ".") is None and not _names.is_mark(label)}
     is_word = [label in words for label in labels]
     if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
-        fix = "correct it, add it to missing=, or list all in classes="
+        fix = "Correct the label, add it to missing=, or list all classes in classes= if it is a class"
         messages.warn(
-            messages.DoubtfulData, f"{cells.describe(column, is_word)}, a class of its own among numbers", fix
+            messages.DoubtfulData,
+            f"{cells.describe(column, is_word)}, a class of its own, although the other labels are mostly numbers",
+            fix,
         )
     elif 2 * sum(map(_cells.is_number, words)) > len(words):
-        fix = "give decimal=',' if they are scores, or else list them in classes="
+        fix = "Give decimal=',' if the values are scores with a decimal comma, or else list the classes in classes="
         messages.warn(
-            messages.DoubtfulData, f"{cells.where}: {column!r} is read as classes, such as {min(words)!r:.60}", fix
+            messages.DoubtfulData,
+            f"{cells.where}: {column!r} is read as classes, although values such as {min(words)!r:.60} look like "
+            "numbers",
+            fix,
         )
     elif message := _names.no_plain_numbers(cells.where, column, words):
-        messages.warn(messages.DoubtfulData, message, "Save scores as such, or list the classes in classes=")
+        messages.warn(
+            messages.DoubtfulData,
+            message,
+            "The values are read as classes. If they are scores, save them as plain numbers; otherwise list the "
+            "classes in classes=",
+        )
     elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
         first = cells.describe(column, [label in lists for label in labels])
-        messages.warn(messages.DoubtfulData, f"{first}, which is read as one class", "Give each row one label")
+        messages.warn(
+            messages.DoubtfulData,
+            f"{first}, which is read as one class, because multi-label texts are not supported",
+            "Give each row one label",
+        )
 
 
 def _check_unknown(
@@ -201,9 +234,13 @@ def _check_unknown(
 ) -> None:
     """Refuses labels that are no class, and warns of those that count as no label."""
     if wrong := {label for label in unknown if not _may_mean_none(label)}:
-        cause = "the first texts have no class of this name, only" if is_like else "the classes are"
-        fix = "correct it, add it to missing=, or leave such rows out"
-        raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}; {fix}.")
+        cause = "the training texts have no class of this name, only" if is_like else "the classes are"
+        fix = "Correct the label, add it to missing=, or remove such rows"
+        raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}. {fix}.")
     if unknown:
         first = cells.describe(column, [label in unknown for label in labels])
-        messages.warn(messages.DoubtfulData, f"{first}, which is no class and counts as no label", "Add it to missing=")
+        messages.warn(
+            messages.DoubtfulData,
+            f"{first}, which is not one of the classes and counts as no label",
+            "Add the value to missing= to confirm that such rows are unlabelled",
+        )

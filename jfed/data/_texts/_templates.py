@@ -47,9 +47,16 @@ class ChatTemplate:
         """The same templates with further variables; it warns of one that none of them names."""
         for name in variables:
             if name in ("messages", "tools", "add_generation_prompt"):
-                raise ValueError(f"the chat template gets {name!r} with each conversation; leave this variable out.")
+                raise ValueError(
+                    f"the chat template already gets {name!r} with each conversation, so it cannot be set as a "
+                    "variable. Remove it from with_variables."
+                )
             if name not in re.findall(r"\w+", " ".join(self.sources.values())):
-                warn(DoubtfulData, f"the chat template does not read {name!r}", "Correct it, or leave it out")
+                warn(
+                    DoubtfulData,
+                    f"the chat template does not read {name!r}, so this variable has no effect",
+                    "Correct the variable's name, or remove it from with_variables",
+                )
         return dataclasses.replace(self, variables=self.variables | variables)
 
     def turns(self, messages: Messages, tools: Tools, text: str) -> list[Span]:
@@ -72,8 +79,8 @@ class ChatTemplate:
         name = "tool_use" if tools is not None and "tool_use" in self.sources else "default"
         if name not in self.sources:
             raise ValueError(
-                f"the model has the chat templates {sorted(self.sources)} and no default; save one of them as "
-                "chat_template.jinja in its folder."
+                f"the model has the chat templates {sorted(self.sources)} and no default template. Save the one that "
+                "you want as chat_template.jinja in the model's folder."
             )
         template = _compiled(self.sources[name], marked)
         given = {"messages": list(messages), "tools": tools, "documents": None, "add_generation_prompt": answer_follows}
@@ -81,7 +88,10 @@ class ChatTemplate:
             return template.render(self.special | given | self.variables)
         except Exception as error:  # a template is a program, and may raise anything
             cause = " ".join(str(error).split())
-            raise ValueError(f"the chat template failed ({cause:.200}); check the roles and their contents.") from error
+            raise ValueError(
+                f"the chat template failed ({cause:.200}). Change the roles, order or contents of the messages to what "
+                "the template accepts, or save another template as chat_template.jinja in the model's folder."
+            ) from error
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -108,7 +118,10 @@ def read_template(folder: Path, vocabulary: _hub.Vocabulary) -> ChatTemplate | N
     elif not isinstance(sources, dict):
         sources = {"default": sources}
     if not all(isinstance(source, str) for source in sources.values()):
-        raise ValueError(f"{folder}: its chat_template is no text; save the template as chat_template.jinja there.")
+        raise ValueError(
+            f"{folder}: the model's chat_template is not a string. Save the template as chat_template.jinja in this "
+            "folder."
+        )
     return ChatTemplate(sources, vocabulary.special)
 
 
@@ -127,7 +140,10 @@ def _compiled(source: str, marked: bool) -> Any:
             _mark_loops(jinja.nodes, program)
         return environment.from_string(program.set_environment(environment))
     except (jinja.TemplateError, RecursionError) as error:
-        raise ValueError(f"the chat template is no Jinja ({_validate.shown(error, str)}); fetch it again.") from error
+        raise ValueError(
+            f"the chat template is not valid Jinja ({_validate.shown(error, str)}). Download the model's files again, "
+            "or save a correct template as chat_template.jinja in the model's folder."
+        ) from error
 
 
 def _mark_loops(nodes: Any, parent: Any) -> None:

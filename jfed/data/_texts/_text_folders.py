@@ -33,8 +33,15 @@ def files_in(folder: Path) -> list[Path]:
         return is_of_lost_entry or is_text or not (folder / file).is_file()
 
     if files and (missed := sorted(filter(is_missed, {*found} - {*files}))):
-        what = f"{folder}: {len(missed)} files or links are left out, such as {[*map(str, missed[:3])]}"
-        messages.warn(messages.DoubtfulData, what, "save them as .txt or .md files to read them, or move them away")
+        what = (
+            f"{folder}: {len(missed)} files or links are left out, such as {[*map(str, missed[:3])]}, because only "
+            ".txt and .md files are read, and broken or duplicate links are skipped"
+        )
+        messages.warn(
+            messages.DoubtfulData,
+            what,
+            "Save them as .txt or .md files to include them, or move them out of the folder",
+        )
     return files
 
 
@@ -61,8 +68,12 @@ def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> No
     doubtful = {*_NOTES} - {*map(_cells.folded, classes)}
     for file in files:
         if len(file.parts) == 1 and file.stem.lower() in doubtful:
-            fix = "move it away if it only describes the data"
-            messages.warn(messages.DoubtfulData, f"{folder / file}: it is read as a text like the others", fix)
+            fix = "Move the file out of the folder if it only describes the data"
+            messages.warn(
+                messages.DoubtfulData,
+                f"{folder / file}: it is read as a text of the data set, although its name suggests documentation",
+                fix,
+            )
 
 
 def warn_of_parts(folder: Path, files: list[Path]) -> None:
@@ -70,7 +81,7 @@ def warn_of_parts(folder: Path, files: list[Path]) -> None:
     entries = {*map(_entry, files)}
     if any(map(_words.is_train, entries)) and (held_out := _words.maybe_held_out(entries)):
         found = f"{folder}: {held_out[0]!r} is read as a client, but is named like a test split"
-        messages.warn(messages.DoubtfulData, found, "read each split from a folder of its own")
+        messages.warn(messages.DoubtfulData, found, "Read each split separately, by giving the folder of that split")
 
 
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
@@ -79,17 +90,26 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
     if not subfolders:
         return files
     if all(map(_words.is_part, subfolders)) and any(len(file.parts) > 2 for file in files) and not classes:
-        raise ValueError(f"{folder}: {subfolders} are splits, not classes; name one, as {folder / subfolders[-1]}.")
+        raise ValueError(
+            f"{folder}: the subfolders {subfolders} are splits, not classes. Give the folder of one split, such as "
+            f"{folder / subfolders[-1]}."
+        )
     kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
     loose = [file for file in files if len(file.parts) == 1 and not classes and not _is_note(file, subfolders)]
     if loose:
-        found = f"{folder}: the files {[file.name for file in loose]!r:.200} are read as a class each"
+        found = (
+            f"{folder}: the files {[file.name for file in loose]!r:.200} lie outside the class subfolders, so they are "
+            "read as a class each"
+        )
         messages.warn(messages.DoubtfulData, found, "List the classes that you want in classes=")
     kept |= {_cells.folded(file.stem) for file in loose}
     left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
     if left_out and not classes:
-        found = f"{folder}: {sorted(left_out)!r:.200} are taken for no classes, and are left out"
-        messages.warn(messages.DoubtfulData, found, "List those that you want in classes=")
+        found = (
+            f"{folder}: {sorted(left_out)!r:.200} are left out, because their names suggest documentation or "
+            "unlabelled texts rather than classes"
+        )
+        messages.warn(messages.DoubtfulData, found, "To include them, list all classes that you want in classes=")
     return [file for file in files if file.parts[0] not in left_out]
 
 
@@ -99,9 +119,15 @@ def read(folder: Path, files: list[Path], columns: tuple[str, str], encoding: st
         _limits.check_one_text(folder / file)
     texts = {file: text for file in files if (text := _text(folder / file, encoding)).strip()}
     if not texts:
-        raise ValueError(f"{folder}: it has no .txt or .md file with text; name a folder that has, or a table's file.")
+        raise ValueError(
+            f"{folder}: the folder has no .txt or .md file with text. Give a folder with such files, or the path of a "
+            "table file, such as a CSV file."
+        )
     if empty := sorted({*map(_entry, files)} - {*map(_entry, texts)}):
-        messages.warn(messages.Notice, f"{folder}: {empty!r:.200} have only empty texts, and are left out")
+        messages.warn(
+            messages.Notice,
+            f"{folder}: the files or subfolders {empty!r:.200} contain only empty texts, and are left out",
+        )
     frame = _cells.frame_of([texts.values(), map(_entry, texts)], list(texts))
     return _cells.Cells(folder, frame.set_axis(list(columns), axis=1), unit="file")
 
@@ -121,5 +147,7 @@ def _text(path: Path, encoding: str | None) -> str:
     with _encodings.opened(path, _encodings.detect(path, encoding)) as file:
         text = file.read()
     if "\0" in text:
-        raise ValueError(f"{path}: it has NUL bytes, which are no text; save the file as UTF-8.")
+        raise ValueError(
+            f"{path}: the file has NUL bytes, so it is binary or in another encoding. Save it as UTF-8 text."
+        )
     return text
