@@ -64,14 +64,18 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
       ValueError: if `folder` cannot be written, or holds other files or a step that is not earlier.
     """
     folder = _files.stored(folder).absolute()
-    _validate.at_least_one("save", "keep", keep, "2 leaves one in reserve")
+    _validate.at_least_one(
+        "save", "keep", keep, "it is the number of checkpoints to keep, and 2 leaves a spare if the newest is damaged"
+    )
     tree = trees.map_packed(lambda node: node._viewed(), tree)
     tree = jax.tree.map(_stored, tree, is_leaf=_snapshots.is_snapshot)
     leaves, arrays = _pack(tree)
 
     def begin() -> None:
         newest = latest(folder)
-        cure = f"nothing in {folder} is overwritten, so restore the newest step first, or choose another folder"
+        cure = (
+            f"saved steps in {folder} are never overwritten, so continue from the newest step, or choose another folder"
+        )
         _validate.whole_number("save", "step", step, cure, low=0 if newest is None else newest + 1)
         steps.begin(folder, step)
 
@@ -88,8 +92,10 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
     except OSError as error:
         if not _files.in_bucket(folder):
             _files.remove_folder(steps.draft_of(folder, step))  # which would keep a full disk full
-        cure = "choose another folder" + (", or make room" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "")
-        raise ValueError(f"save({folder}): cannot be written ({error.strerror}); {cure}.") from error
+        cure = "choose another folder" + (
+            ", or make room on the disk" if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+        )
+        raise ValueError(f"save({folder}): the checkpoint cannot be written ({error.strerror}); {cure}.") from error
 
 
 def latest(folder: str | os.PathLike) -> int | None:
@@ -106,8 +112,8 @@ def latest(folder: str | os.PathLike) -> int | None:
         return found[-1]
     if others:
         raise ValueError(
-            f"{folder}: holds no jfed checkpoint but other files ({', '.join(others[:3])}); "
-            "choose a new or empty folder."
+            f"{folder}: this folder contains no jfed checkpoint, but has other files ({', '.join(others[:3])}). Choose "
+            "a new or empty folder."
         )
     return None
 
@@ -151,19 +157,27 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     folder = _files.stored(folder).absolute()
     newest = latest(folder)
     if newest is None:
-        raise ValueError(f"restore({folder}): holds no checkpoint; check the path, or start afresh.")
+        raise ValueError(
+            f"restore({folder}): this folder contains no checkpoint. Check the path, or start a new run instead of "
+            "restoring."
+        )
     step = newest if step is None else step
     held = steps.listed(folder)[0]
     if step not in held:
-        raise ValueError(f"restore(step={step!r}): {folder} holds steps {held}; choose one of them.")
+        raise ValueError(
+            f"restore(step={step!r}): {folder} has checkpoints only for the steps {held}. Choose one of these steps."
+        )
     try:
         body = _verified(folder, step, together=True)
     except steps.Damaged as error:
-        cure = "no other step is intact; choose a new folder to start afresh."
+        cure = "no other step is intact. Choose a new folder to start the run again."
         for spare in sorted(set(held) - {step}, reverse=True):
             with contextlib.suppress(ValueError):
                 _verified(folder, spare)
-                cure = f"step {spare} is intact: use step={spare}, or move {steps.path_of(folder, step).name} away."
+                cure = (
+                    f"step {spare} is intact. Give step={spare}, or move {steps.path_of(folder, step).name} out of "
+                    "the folder."
+                )
                 break
         raise ValueError(f"restore({folder}): step {step} {error}; {cure}") from error
     leaves, packed = body["leaves"], like
@@ -181,7 +195,10 @@ def restore(folder: str | os.PathLike, like: Tree, *, step: int | None = None) -
     if difference := _difference(leaves, like):
         cure = "restore with the model and method it was saved with, or choose another folder."
         if any(_LORA_ON_LORA.search(entry["path"]) for entry in leaves):
-            cure = "its method made new LoRA matrices for those of the model, so give that method whole_model=True."
+            cure = (
+                "the saved run trained new LoRA matrices on top of the model's own. To resume it, give its "
+                "method whole_model=True."
+            )
         raise ValueError(f"restore({folder}): step {step} {difference}; {cure}")
     loaded = _load(steps.path_of(folder, step), body, like)
     loaded = workers.replaced(loaded, changed, functools.partial(_regrouped, f"restore({folder}): step {step}"), wanted)
@@ -242,16 +259,18 @@ def _written(draft: Path, step: int, arrays: dict[str, Any]) -> dict[str, Any]:
 
     def own() -> tuple:
         if not _files.appears(draft):
-            cure = "give a folder on a shared file system, or in a bucket"
-            raise ValueError(f"save({draft.parent}): process {_processes.index()} does not see this folder; {cure}.")
+            cure = "Give a folder on a file system that all processes share, or in a cloud bucket"
+            raise ValueError(f"save({draft.parent}): process {_processes.index()} does not see this folder. {cure}.")
         return shards.save(draft, arrays | shards.of_this_process(arrays, differing))
 
     differing = shards.differing(arrays)
     parts = _processes.by_each("save", own)
     pieces = [shards.Piece(*piece) for some, _ in parts for piece in some]
     if sum(math.prod(piece.shape) for piece in pieces if piece.array in arrays) != sum(x.size for x in arrays.values()):
-        cure = "give all the same tree, on a mesh of all their devices"
-        raise ValueError(f"save({draft.parent}): the shards of the processes do not make up the arrays; {cure}.")
+        cure = "Save the same tree in every process, sharded on a mesh that has the devices of all processes"
+        raise ValueError(
+            f"save({draft.parent}): the shards that the processes wrote do not add up to the complete arrays. {cure}."
+        )
     return {
         "format": _IN_SHARDS,
         "pieces": pieces,
@@ -285,7 +304,10 @@ def _pack(tree: Tree) -> tuple[list[dict[str, Any]], dict[str, Any]]:
             entries.append({"path": name, "clients": stores.index(leaf.store), "column": leaf.column} | _kind(leaf))
             continue
         if not isinstance(leaf, jax.Array | np.ndarray | np.generic | shards.Share | _NUMBERS):
-            raise ValueError(f"save: leaf {name or 'tree'} is a {type(leaf).__name__}; save arrays and numbers only.")
+            raise ValueError(
+                f"save: leaf {name or 'tree'} is a {type(leaf).__name__}; save arrays and numbers only, since a "
+                "checkpoint cannot store other objects."
+            )
         entry = {"path": name} | _kind(leaf)
         if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
             entry["impl"] = str(jax.random.key_impl(leaf))
@@ -303,7 +325,7 @@ def _difference(entries: list[dict[str, Any]], like: Tree) -> str:
 
     >>> entries, _ = _pack({"w": np.zeros(3, np.float32)})
     >>> _difference(entries, {"w": np.zeros(4, np.float32)})
-    "has ['w'] as float32[3], the tree to restore has it as float32[4]"
+    "has ['w'] as float32[3], but the tree to restore has it as float32[4]"
     """
     wanted = {name: _kind(leaf) for name, leaf in _named(like)}
     held = {entry["path"]: entry for entry in entries}
@@ -311,10 +333,10 @@ def _difference(entries: list[dict[str, Any]], like: Tree) -> str:
         if name not in held:
             return f"has no leaf {name or 'tree'}, which the tree to restore has"
         if name not in wanted:
-            return f"has a leaf {name or 'tree'}, which the tree to restore has not"
+            return f"has a leaf {name or 'tree'}, which the tree to restore lacks"
         have, want = (f"{kind['dtype']}{kind['shape']}" for kind in (held[name], wanted[name]))
         if have != want:
-            return f"has {name or 'tree'} as {have}, the tree to restore has it as {want}"
+            return f"has {name or 'tree'} as {have}, but the tree to restore has it as {want}"
     return ""
 
 
@@ -354,9 +376,9 @@ def _own_pieces(body: dict[str, Any]) -> list[shards.Piece]:
     name = body["leaves"][int(by_process["arrays"][0])]["path"] or "the tree"
     messages.warn(
         messages.DoubtfulTraining,
-        f"restore: {name} differed between the {by_process['processes']} processes that saved it, and all now "
-        "get that of process 0",
-        f"Resume with {by_process['processes']} processes",
+        f"restore: {name} differed between the {by_process['processes']} processes that saved it, but the number of "
+        "processes has changed, so every process now gets the value of process 0",
+        f"Resume with {by_process['processes']} processes to restore the value of each",
     )
     return pieces
 
@@ -418,7 +440,10 @@ def _verified(folder: Path, step: int, *, together: bool = False) -> dict[str, A
     """
     body, path = steps.manifest(folder, step), steps.path_of(folder, step)
     if body["format"] not in (_FORMAT, _WITH_CLIENTS, _IN_SHARDS):
-        cure = f"this jfed reads {_FORMAT} to {_IN_SHARDS}; use the jfed that wrote it."
+        cure = (
+            f"but this version of jfed reads only formats {_FORMAT} to {_IN_SHARDS}. Use the version of jfed "
+            "that wrote the checkpoint."
+        )
         raise ValueError(f"restore({folder}): step {step} has format {body['format']}, {cure}")
     if together:
         own = dict(list(body["files"].items())[_processes.index() :: _processes.count()])

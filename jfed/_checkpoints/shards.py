@@ -101,7 +101,8 @@ def differing(arrays: Mapping[str, Any]) -> list[str]:
     pairs = [(name, first[name], other[name]) for other in others for name in first.keys() & other.keys()]
     if any(ours[0] != theirs[0] for _, ours, theirs in pairs):
         raise ValueError(
-            "save: a leaf has another shape or dtype in another process. Give all processes trees of the same types."
+            "save: a leaf of the tree has different shapes or dtypes in different processes. Save a tree with the same "
+            "shapes and dtypes in every process."
         )
     return sorted({name for name, ours, theirs in pairs if ours != theirs}, key=int)
 

@@ -102,7 +102,7 @@ def damage(path: Path, files: Mapping[str, str]) -> str:
         if not (path / name).is_file():
             return f"has lost its file {name}"
         if _files.sha256(path / name) != digest:
-            return f"has damaged its file {name}"
+            return f"has a damaged file {name}"
     return ""
 
 

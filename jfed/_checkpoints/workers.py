@@ -44,8 +44,8 @@ class Change(NamedTuple):
     def refusal(self) -> str:
         """Words for it, after those for the step."""
         return (
-            f"was saved with {self.stored} workers, each of which has a state of its own, and the tree to restore has "
-            f"{self.wanted}; resume with {self.stored} workers, or start a new run from the parameters."
+            f"was saved with {self.stored} workers, each of which has a state of its own, but the tree to restore has "
+            f"{self.wanted}; resume with {self.stored} workers, or start a new run from the saved parameters."
         )
 
 

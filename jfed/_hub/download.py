@@ -45,11 +45,17 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
     path = _files.located(name)
     if path.is_dir():
         if revision is not None:
-            raise ValueError(f"{where}(revision={revision!r}): {path} is a folder, which has none; leave it out.")
+            raise ValueError(
+                f"{where}(revision={revision!r}): {path} is a local folder, and only models on huggingface.co have "
+                "revisions. Remove revision=."
+            )
         return path
     fix = f'give a folder with config.json and the other files of the model, as in {where}("path/to/folder")'
     if not isinstance(name, str) or path.exists() or not _NAME.fullmatch(name) or re.search(r"--|\.\.|[.-]$", name):
-        raise ValueError(f"{where}({str(name)!r}): this is no folder and no name of a model; {fix}.")
+        raise ValueError(
+            f"{where}({str(name)!r}): this is neither a folder nor a valid Hugging Face model name. Give a name of the "
+            f"form 'owner/model', or {fix}."
+        )
     hub = _machine.optional("huggingface_hub", EXTRA)
     _machine.optional("huggingface_hub.constants", EXTRA)  # which the package does not import by itself
     snapshot = _snapshot(hub, name, revision)
@@ -67,9 +73,9 @@ def folder(where: str, name: str | os.PathLike, files: Sequence[str], revision: 
         if usable and info is None:
             messages.warn(
                 messages.Notice,
-                f"{where}({name!r}): huggingface.co did not list its files, so the cache is used, which another "
-                "program filled and may be incomplete",
-                f"Load it once with network, or give the folder {usable}",
+                f"{where}({name!r}): huggingface.co did not list the model's files, so jfed uses the copy that another "
+                "program left in the cache, which may be incomplete",
+                f"Load the model once with network access, or pass the folder {usable} instead of the name",
             )
             return usable
         state = _state_of_cache(hub, name, missing)
@@ -89,8 +95,8 @@ def _state_of_cache(hub: Any, name: str, missing: list[str]) -> str:
     if missing:
         return f"the cache lacks {missing[0]}"
     if files:
-        return f"the cache does not know this revision, though it has files of revision={files[0].parent.name!r}"
-    return f"there is no such folder, the cache {hub.constants.HF_HUB_CACHE} does not have it"
+        return f"the cache lacks this revision (it has files of revision={files[0].parent.name!r})"
+    return f"there is no such folder, the cache {hub.constants.HF_HUB_CACHE} does not have this model"
 
 
 def _wait(hub: Any, most: float) -> float:
@@ -107,12 +113,12 @@ def _cause(hub: Any, error: Exception) -> str:
         fix = login if variable else "run `hf auth logout` and log in again"
         return f"huggingface.co rejects your access token, which may have expired; {fix}"
     if status in (401, 403, 404):
-        return f"huggingface.co does not have it or does not offer it to you; check name and revision, {login}"
+        return f"huggingface.co does not have this model or denies you access. Check the name and the revision, {login}"
     if hub.constants.HF_HUB_OFFLINE:
-        return "HF_HUB_OFFLINE forbids asking huggingface.co; unset it"
+        return "HF_HUB_OFFLINE forbids downloads from huggingface.co. Unset this environment variable"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ConnectionError | TimeoutError):
-        return f"the cache cannot be written ({error.strerror}); set HF_HUB_CACHE to another folder"
-    return f"it could not be downloaded from huggingface.co ({type(error).__name__}); check the network"
+        return f"the cache cannot be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
+    return f"the download from huggingface.co failed ({type(error).__name__}); check the network"
 
 
 def _snapshot(hub: Any, name: str, revision: str | None) -> Path | None:

@@ -40,7 +40,7 @@ ADAPTER = ("adapter_model.safetensors",)
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "model-*.safetensors")
 
 _MOST_CLASSES = 10**6
-_SAVE_AGAIN = "load the model and its tokenizer with transformers, and write both to one folder by save_pretrained"
+_SAVE_AGAIN = "load the model and its tokenizer with transformers, and save both to one folder with save_pretrained"
 
 
 def needed(where: str, path: Path, fix: str = _SAVE_AGAIN) -> Path:
@@ -55,7 +55,10 @@ def needed(where: str, path: Path, fix: str = _SAVE_AGAIN) -> Path:
       The path.
     """
     if is_broken_link(path):
-        raise ValueError(f"{where}: {path} is a broken link; copy the cache with its folder blobs, or fetch it again.")
+        raise ValueError(
+            f"{where}: {path} is a broken link. Copy the Hugging Face cache together with its folder 'blobs', to which "
+            "the links point, or download the model again."
+        )
     if not path.is_file():
         raise ValueError(f"{where}: there is no {path.name} in {path.parent}; {_name_a_subfolder(path) or fix}.")
     return path
@@ -66,7 +69,7 @@ def _name_a_subfolder(path: Path) -> str | None:
     found = [*path.parent.glob(f"*/{path.name}"), *path.parent.glob(f"snapshots/*/{path.name}")]
     folders = sorted(file.parent for file in found)
     names = [str(folder) for folder in folders if (folder / "adapter_config.json").is_file() or has_config(folder)]
-    return f"name a subfolder that has one, such as {' or '.join(names[:3])}" if names else None
+    return f"give a subfolder that has this file, such as {' or '.join(names[:3])}" if names else None
 
 
 def forced_download(path: Path) -> str | None:
@@ -98,7 +101,10 @@ def settings(path: Path) -> dict[str, Any]:
     """Reads a JSON file of settings; a missing file has none."""
     found = read_json(path) if path.is_file() else {}
     if not isinstance(found, dict):
-        raise ValueError(f"{path}: it holds no settings by name; fetch it again.")
+        raise ValueError(
+            f"{path}: it must contain a JSON object of settings, but contains another JSON value. Download the file "
+            "again."
+        )
     return found
 
 
@@ -112,17 +118,23 @@ def text(path: Path) -> str:
     try:
         return _files.content(path).decode("utf-8-sig").replace("\r\n", "\n")
     except UnicodeDecodeError as error:
-        fix = forced_download(path) or "fetch it again, or save it as UTF-8"
-        raise ValueError(f"{path}: this is not UTF-8; {fix}.") from error
+        fix = forced_download(path) or "download the file again, or save it as UTF-8"
+        raise ValueError(f"{path}: this file is not UTF-8 text; {fix}.") from error
 
 
 def class_names(config: dict[str, Any]) -> tuple[str, ...]:
     """The names of a head's classes by number; LABEL_0, LABEL_1, ... if the config has none for so many."""
     labels = config.get("id2label") or {}
     if not isinstance(labels, dict):
-        raise ValueError(f'config.json: id2label is {_validate.shown(labels)}; write it as {{"0": "name", ...}}.')
+        raise ValueError(
+            f"config.json: id2label is {_validate.shown(labels)}, but it must map class ids to names. Write it as "
+            f'{{"0": "name", ...}}.'
+        )
     count = config.get("num_labels") or len(labels) or 2
     if not _validate.is_whole(count, 1) or count > _MOST_CLASSES:
-        raise ValueError(f"config.json: num_labels is {_validate.shown(count)}; write 1 to {_MOST_CLASSES}.")
+        raise ValueError(
+            f"config.json: num_labels is {_validate.shown(count)}, but it must be a whole number from 1 to "
+            f"{_MOST_CLASSES}. Set it to the number of classes."
+        )
     names = {str(number): str(name) for number, name in labels.items()} if len(labels) == count else {}
     return tuple(names.get(str(number), f"LABEL_{number}") for number in range(count))

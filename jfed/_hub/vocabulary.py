@@ -192,7 +192,9 @@ def read_vocabulary(config: Json, folder: Path) -> Vocabulary:
         roles, further = _special(defaults | options)
         added = _numbered(plain, listed, [*roles.values(), *further])
     except (AttributeError, KeyError, TypeError) as error:
-        raise ValueError(f"{folder}: its tokenizer's files are damaged ({error!r:.80}); fetch them again.") from error
+        raise ValueError(
+            f"{folder}: the tokenizer files in this folder are damaged ({error!r:.80}). Download them again."
+        ) from error
     special = {role: token["content"] for role, token in roles.items()}
     causal = family.causal if family else "cls_token" not in special
     return Vocabulary(tokenizer_class, causal, options, stored, plain, added, special)

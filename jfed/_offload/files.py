@@ -84,7 +84,10 @@ class File:
             stream.seek((self.offset or 0) + start)
             count = stream.readinto(row.data)
         if count != row.size:
-            raise ValueError(f"client_state: {self.path} was removed or cut short; resume from the last checkpoint.")
+            raise ValueError(
+                f"client_state: the file {self.path}, which stores a client's state, was removed or cut short. Resume "
+                "the run from its last checkpoint."
+            )
 
     @functools.cached_property
     def sha256(self) -> str:
@@ -108,8 +111,8 @@ def link(source: Path, target: Path) -> None:
 
 def _unwritable(folder: Path, error: OSError) -> ValueError:
     return ValueError(
-        f"client_state: {folder} cannot be written ({error.strerror}); make room, or give another folder, as in "
-        "client_state='disk:FOLDER'."
+        f"client_state: {folder} cannot be written ({error.strerror}); make room on that disk, or give another folder, "
+        "as in client_state='disk:FOLDER'."
     )
 
 

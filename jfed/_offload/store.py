@@ -38,7 +38,10 @@ class Store:
     def rows(self) -> dict[int, np.ndarray | File]:
         """The clients' own rows, by their ids."""
         if self._rows is None:
-            raise ValueError("client_state: this state was donated to a later round; give donate=False to keep it.")
+            raise ValueError(
+                "client_state: this state was donated to a later round, which has deleted its client states. Use the "
+                "state that the round returned, or run with donate=False to keep the old one."
+            )
         return self._rows
 
     def __deepcopy__(self, memo: dict) -> "Store":
@@ -151,7 +154,10 @@ class Offloaded(tree.OffDevice):
 
     def __getitem__(self, clients: Any) -> np.ndarray:
         if isinstance(clients, tuple):
-            raise ValueError(f"{self}[i, j]: choose the clients first, as in x[i][j].")
+            raise ValueError(
+                f"{self}[i, j]: client states on the host or on disk can be indexed only by client. Select the clients "
+                "first, as in x[i][j]."
+            )
         ids = np.arange(len(self))[clients]
         (rows,) = self.store.read(ids.reshape(-1), self.column)
         return rows.reshape(*ids.shape, *self.shape[1:])
@@ -162,7 +168,10 @@ class Offloaded(tree.OffDevice):
     def mean(self, axis: int) -> jax.Array:
         """The mean over the clients, which must be the `axis`."""
         if axis != 0:
-            raise ValueError(f"{self}.mean({axis}): only the mean over clients is computed; take np.asarray(x) first.")
+            raise ValueError(
+                f"{self}.mean({axis}): client states on the host or on disk support only the mean over clients, axis "
+                "0. For another axis, load them first with np.asarray(x)."
+            )
         total = sum(self[ids].sum(0, dtype=np.float64) for ids in self.store.chunks())
         return jnp.asarray(total / len(self), jnp.result_type(self.dtype, float))
 
@@ -197,7 +206,7 @@ def check_not_traced(rows: Tree) -> None:
     """Refuses rows of a transformed function, which cannot leave the device."""
     if not _validate.is_concrete(rows):
         raise ValueError(
-            "client_state: states on the host or on disk cannot pass through jax.jit, vmap or grad; take "
+            "client_state: client states on the host or on disk cannot pass through jax.jit, vmap or grad. Use "
             "client_state='device' or 'sharded'."
         )
 

@@ -25,7 +25,7 @@ from jfed._jax import bodies, programs
 from jfed._offload.store import Offloaded, check_not_traced, stores
 from jfed.core import Tree
 
-_FIX = "take client_state='device' or 'sharded'"
+_FIX = "Use client_state='device' or 'sharded'"
 
 
 @jax.tree_util.register_static
@@ -68,7 +68,10 @@ def call(function: Callable, static: tuple, state: Tree, *args: Tree, donate: bo
     result, rows, written, has_missed = _on_windows(function, static, rows, windows, given)
     check_not_traced(rows)
     if has_missed:
-        raise ValueError(f"client_state: the method uses the states of clients outside its cohort; {_FIX}.")
+        raise ValueError(
+            "client_state: the method uses the states of clients outside its cohort, but only the cohort's states are "
+            f"loaded from the host or disk. {_FIX}."
+        )
     for number, ids in written.items():
         held[number] = held[number].written(np.asarray(ids), rows[number], donate=donate)
     return jax.tree.map(
@@ -181,7 +184,10 @@ def _on_windows(function: Callable, static: tuple, rows: list[list], windows: li
     results, structure = _evaluated(functools.partial(function, *static), given, rows_of, _Rules(windows, place))
     parts = [x for x in results if isinstance(x, _Part)]
     if len({part.leaf for part in parts}) < len(parts):
-        raise ValueError(f"client_state: the method keeps a second copy of the states of all clients; {_FIX}.")
+        raise ValueError(
+            "client_state: the method keeps a second copy of the states of all clients, which is not possible while "
+            f"they are on the host or on disk. {_FIX}."
+        )
     after = [list(columns) for columns in rows]
     for part in parts:
         after[part.leaf.store][part.leaf.column] = part.rows
@@ -227,7 +233,8 @@ class _Rules(NamedTuple):
             (result,) = programs.bound(eqn, [first.rows, index, *updates])
             return [_Part(leaf, result) if updates else result]
         raise ValueError(
-            f"client_state: the method computes {eqn.primitive.name} of the states of all clients; {_FIX}."
+            f"client_state: the method applies the JAX operation {eqn.primitive.name} to the states of all clients, "
+            f"but only the cohort's states are loaded from the host or disk. {_FIX}."
         )
 
 

@@ -43,7 +43,10 @@ class BucketPath:
         return f"BucketPath({str(self)!r})"
 
     def __fspath__(self) -> str:
-        raise ValueError(f"{self} is in a bucket and no local file; use its read_bytes(), write_bytes() or open().")
+        raise ValueError(
+            f"{self} is in a cloud bucket, so it cannot be used as a local path. Use its methods read_bytes(), "
+            "write_bytes() or open()."
+        )
 
     def __truediv__(self, name: str | PurePosixPath) -> "BucketPath":
         return dataclasses.replace(self, key=self.key / name)
@@ -129,7 +132,10 @@ class BucketPath:
     def open(self, mode: str = "r", encoding: str = "utf-8", newline: str | None = None) -> Any:
         """A file in memory; one for writing is sent when it is closed."""
         if mode not in ("r", "rb", "w", "wb"):
-            raise ValueError(f"{self}: a bucket has no mode {mode!r}; read or write the whole file.")
+            raise ValueError(
+                f"{self}: a file in a cloud bucket cannot be opened in the mode {mode!r}. Use 'r', 'rb', 'w' or 'wb', "
+                "which read or write the whole file."
+            )
         file: Any = _Upload(self) if "w" in mode else io.BufferedReader(io.BytesIO(self.read_bytes()))
         return file if "b" in mode else io.TextIOWrapper(file, encoding, newline=newline)
 
@@ -186,7 +192,7 @@ class BucketPath:
         limit = _LAST_ANSWER + size / _SLOWEST
         from jfed import messages  # which imports JAX, as `jfed --help` must not
 
-        messages.note(f"{self} has not answered in {_SILENT:g} s; waiting for up to {limit / 60:.0f} more minutes")
+        messages.note(f"{self} has not answered in {_SILENT:g} s. jfed waits for up to {limit / 60:.0f} more minutes.")
         try:
             return request.result(limit)
         except TimeoutError:
@@ -253,8 +259,8 @@ def _require_listing(path: BucketPath, is_listed: bool) -> None:
     """Refuses a bucket that hides an object which exists. TensorStore takes a listing that Google refuses for empty."""
     if not is_listed:
         raise ValueError(
-            f"{path}: the bucket does not list its objects, so no run could resume. Get the right to list them, "
-            "which Google calls storage.objects.list."
+            f"{path}: the objects in this bucket cannot be listed, so a run could not resume from it. Get the "
+            "permission to list them, which is storage.objects.list on Google Cloud and s3:ListBucket on S3."
         )
 
 
@@ -272,7 +278,8 @@ def _store(path: BucketPath) -> Any:
         except (ValueError, TimeoutError) as error:
             reason = _reason(error) or f"no answer in {_FIRST_ANSWER:g} seconds"
             raise ValueError(
-                f"{path}: the bucket cannot be read ({reason}); check its name, the network and your credentials."
+                f"{path}: the bucket cannot be read ({reason}). Check the bucket's name, the network and your "
+                "credentials."
             ) from error
         if exists:
             _require_listing(path, is_listed)

@@ -25,7 +25,10 @@ def limit() -> float:
     with contextlib.suppress(ValueError):
         if float(text) >= 0:
             return 1e6 * float(text)
-    raise ValueError(f"JFED_CACHE_MB={text} is no size. Give a number of megabytes, or 0 to keep no programs.")
+    raise ValueError(
+        f"JFED_CACHE_MB={text} is not a valid size for the cache of compiled programs. Give a number of megabytes, or "
+        "0 to turn the cache off."
+    )
 
 
 def key_of(*parts: object) -> str:

@@ -51,7 +51,10 @@ def located(path: str | os.PathLike) -> Path:
     True
     """
     if _url(path):
-        raise ValueError(f"{path}: is a URL, and this needs a local disk; copy or mount it, and give that path.")
+        raise ValueError(
+            f"{path}: this is a URL, but jfed needs a local disk here. Download or mount the data, and give the local "
+            "path."
+        )
     return Path(os.path.expanduser(path))
 
 
@@ -66,7 +69,9 @@ def stored(path: str | os.PathLike) -> Path:
         return located(path)
     scheme, _, bucket, key = url.groups()
     if scheme.lower() not in SCHEMES or not bucket or ".." in key.split("/"):
-        raise ValueError(f"{path}: jfed cannot store there; give a local folder, gs://BUCKET/PATH or s3://BUCKET/PATH.")
+        raise ValueError(
+            f"{path}: jfed cannot store files at this URL; give a local folder, gs://BUCKET/PATH or s3://BUCKET/PATH."
+        )
     return cast(Path, BucketPath(scheme.lower(), bucket, PurePosixPath(key)))
 
 
@@ -89,7 +94,7 @@ def in_bucket(path: Path) -> bool:
 def require_disk(folder: Path, what: str, cure: str) -> None:
     """Raises a `ValueError` with a `cure` if `what` is to use a folder in a bucket."""
     if in_bucket(folder):
-        raise ValueError(f"{what}: it needs a file system, and {folder} is in a bucket; {cure}.")
+        raise ValueError(f"{what}: it needs a file system, but {folder} is in a cloud bucket; {cure}.")
 
 
 def is_writable(folder: Path) -> bool:
@@ -193,7 +198,7 @@ def opened(path: Path) -> Iterator[Any]:
             if getattr(error, "errno", None):  # of the caller, such as a full disk
                 raise
             raise ValueError(
-                f"{path}: the compressed data are cut short or damaged ({error}); fetch the file again."
+                f"{path}: the compressed data are cut short or damaged ({error}); download the file again."
             ) from error
 
 
@@ -230,7 +235,7 @@ def read_json(path: Path) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
-        cure = "save it in UTF-8" if isinstance(error, UnicodeDecodeError) else "fetch or write it again"
+        cure = "save it in UTF-8" if isinstance(error, UnicodeDecodeError) else "correct the file, or download it again"
         raise ValueError(f"{path}: is not JSON ({error if text.strip() else 'it is empty'}); {cure}.") from error
 
 
@@ -274,14 +279,17 @@ def _blocks(path: Path, file: Any, most: int, cure: str = "unpack it yourself") 
     while block := file.read(_BLOCK):
         left -= len(block)
         if left < 0:
-            raise ValueError(f"{path}: it unpacks to more than {most} bytes; {cure} if you trust the file.")
+            raise ValueError(
+                f"{path}: it unpacks to more than {most} bytes, which is the limit for a compressed file; {cure} if "
+                "you trust the file."
+            )
         yield block
 
 
 def _refuse_archive(path: Path, file: Any) -> None:
     start = file.peek(262)
     if kind := "a tar archive" if start[257:262] == b"ustar" else _known(start, _ARCHIVES):
-        raise ValueError(f"{path}: is {kind}; unpack it, and name the file that you need.")
+        raise ValueError(f"{path}: is {kind}; unpack it, and name the file inside it that you need.")
 
 
 def _known(start: bytes, marks: dict[bytes, str]) -> str | None:

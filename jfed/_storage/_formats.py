@@ -39,7 +39,9 @@ def check(path: Any, number: Any, newest: int) -> None:
       Nothing, if the format is known.
     """
     if str(number).isdecimal() and int(number) > newest:
-        raise ValueError(f"{path} has format {number}, and this jfed reads formats up to {newest}. Upgrade jfed.")
+        raise ValueError(
+            f"{path} has format {number}, but this version of jfed reads only formats up to {newest}. Upgrade jfed."
+        )
 
 
 def check_file(path: Path, newest: int) -> None:

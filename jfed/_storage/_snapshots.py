@@ -130,7 +130,7 @@ class Encoder:
         if id(value) in self._done:
             return ["again", self._done[id(value)][0]]
         if id(value) in self._open:
-            raise NotStorable(f"{path} holds itself")
+            raise NotStorable(f"{path} contains itself")
         self._open.add(id(value))
         node = self._of_object(value, path) or self._of_array(value) or self._of_container(value, path)
         self._open.remove(id(value))
@@ -168,7 +168,7 @@ class Encoder:
     def _of_container(self, value: Any, path: str) -> list:
         kind = type(value)
         if isinstance(value, set | frozenset | dict) and any(map(_has_tensor, value)):
-            raise NotStorable(f"{path} has a tensor as a key, which equals no other tensor; int(key) would")
+            raise NotStorable(f"{path} has a tensor as a key (use int(key), since tensors are hashed by identity)")
         if kind in _SEQUENCES.values():
             return [kind.__name__, self._entries(value, path)]
         if kind is collections.deque:
@@ -297,8 +297,9 @@ def _record(module: str, name: str, fields: dict[str, Any], known: Known | None)
         return tuple.__new__(kind, fields.values())
     if not isinstance(kind, type) or not dataclasses.is_dataclass(kind):
         raise ValueError(
-            f"A stored state holds a {module}.{name} with the fields {list(fields)}, and no such class is loaded. "
-            "Import or define it at the top of the method's file, as it was when the run began."
+            f"The saved state contains a {module}.{name} with the fields {list(fields)}, but no such class is loaded. "
+            "Import or define this class at the top of the method's file, with the fields that it had when the run "
+            "began."
         )
     record = object.__new__(kind)
     for field, x in fields.items():

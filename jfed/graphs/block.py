@@ -81,7 +81,8 @@ class Block:
         features, matrix = self.store.graph.x.shape[1], self.store.sparse_x
         if len(kernel) != features:
             raise ValueError(
-                f"The model takes {len(kernel)} features, and the nodes have {features}. Give num_features={features}."
+                f"The model expects {len(kernel)} features for each node, but the nodes have {features}. Give "
+                f"num_features={features} when you create the model."
             )
         if matrix is None:
             return self.x @ kernel
@@ -91,8 +92,8 @@ class Block:
         """Computes `A h` for h [M, D] and the adjacency matrix A, which has no self-loops."""
         if h.ndim != 2 or len(h) != self.num_nodes or not jnp.issubdtype(h.dtype, jnp.floating):
             raise ValueError(
-                f"sum_neighbours(h of {h.dtype}{list(h.shape)}): give floats [{self.num_nodes}, channels], a row for "
-                "each node."
+                f"sum_neighbours(h of {h.dtype}{list(h.shape)}): h must be a float array with one row for each node of "
+                f"the block, of the shape [{self.num_nodes}, channels]."
             )
         return sparse.shifted_product(self.store.index.adjacency, self.rows, self._shifts, h, self.num_edges)
 

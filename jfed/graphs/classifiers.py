@@ -159,7 +159,11 @@ def _classifier(design: _Design) -> Model:
 
     def features_and_logits(params: Tree, block: Block, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:
         if block.store.of_nodes == bool(design.pool):
-            cure = "nodes. Leave out pool" if design.pool else "whole graphs. Give pool='sum'"
+            cure = (
+                "nodes, but pool is for classifying whole graphs. Remove pool="
+                if design.pool
+                else "whole graphs, so the model must pool their nodes. Give pool='sum'"
+            )
             raise ValueError(f"{design.layer.__name__}(pool={design.pool!r}): the examples are {cure}.")
         features, _ = _forward(design, params, block, key)
         return features, dense(params["head"], features)
@@ -177,13 +181,19 @@ def _classifier(design: _Design) -> Model:
 def _check(design: _Design) -> None:
     where = design.layer.__name__
     for name in ("num_features", "num_classes", "width", "depth", "heads"):
-        _validate.at_least_one(where, name, getattr(design, name), "it is a count")
+        _validate.at_least_one(where, name, getattr(design, name), "give a positive integer")
     _validate.within(where, "dropout", design.dropout, 0.0, 0.99, "0.5 is usual")
     _validate.flags(where, dense_head=design.dense_head)
     if design.pool not in (None, "sum", "mean"):
-        raise ValueError(f"{where}(pool={design.pool!r}): choose sum or mean, or leave it out to classify nodes.")
+        raise ValueError(
+            f"{where}(pool={design.pool!r}): it must be 'sum' or 'mean' to classify whole graphs, or None to classify "
+            "nodes."
+        )
     if design.width % design.heads:
-        raise ValueError(f"{where}(heads={design.heads}): they share the width. Give width={8 * design.heads}.")
+        raise ValueError(
+            f"{where}(heads={design.heads}): width={design.width} must be divisible by the number of attention heads. "
+            f"Give a multiple of {design.heads}, such as width={8 * design.heads}."
+        )
 
 
 def _forward(design: _Design, params: Tree, block: Block, key: jax.Array | None) -> tuple[jax.Array, jax.Array]:

@@ -49,7 +49,10 @@ def subgraphs(graph: Graph, owner: Any = None, *, num_clients: int | None = None
     """
     owner = checked_owner("subgraphs", graph, graph.owner if owner is None else owner)
     if graph.train is None or not graph.is_labelled[graph.train].any():
-        raise ValueError("subgraphs(graph): it has no labelled training nodes. Draw them by graphs.split(key, graph).")
+        raise ValueError(
+            "subgraphs(graph): the graph has no labelled training nodes. Split its labelled nodes first, with graph = "
+            "graphs.split(key, graph)."
+        )
     store = Store(graph, owner)
 
     def population(nodes: np.ndarray | None) -> Any:
@@ -80,14 +83,19 @@ def with_neighbour_sums(examples: Tree, hops: int = 2) -> Tree:
     """The same nodes or populations after the exchange of `algorithms.fedgcn`, on which its model is tested."""
     check_hops("with_neighbour_sums", hops)
     if not are_nodes(examples):
-        raise ValueError("fedgcn: its examples must be the nodes of a graph. Give one, such as cora, or take fedavg.")
+        raise ValueError(
+            "fedgcn: its examples must be the nodes of a graph. Use a node classification data set such as cora, or "
+            "use another method such as fedavg."
+        )
     return _in_store(examples, lambda store: store.with_hops(hops))
 
 
 def check_hops(where: str, hops: int) -> None:
     """Refuses what FedGCN does not define."""
     if not _validate.is_whole(hops) or hops > 2:
-        raise ValueError(f"{where}(hops={hops!r}): choose 1 or 2, or 0 for no exchange.")
+        raise ValueError(
+            f"{where}(hops={hops!r}): it must be 1 or 2, or 0 to exchange no neighbour features between clients."
+        )
 
 
 def _in_store(examples: Tree, change: Callable[[Store], Store]) -> Tree:

@@ -53,8 +53,8 @@ def network(inner: Model) -> Model:
     """
     if not isinstance(inner, Model):
         raise ValueError(
-            f"network({type(inner).__name__}): adapt the module first, by models.from_nnx(make) or "
-            "models.from_linen(module, graphs.sample_block(num_features))."
+            f"network({type(inner).__name__}): it needs a jfed Model. Convert your module first, with "
+            "models.from_nnx(make) or models.from_linen(module, graphs.sample_block(num_features))."
         )
     if _marks.of(inner.apply).head is None:
         return adapted(inner, Parts(inner.apply))
@@ -63,7 +63,9 @@ def network(inner: Model) -> Model:
 
 def sample_block(num_features: int) -> Block:
     """A block of two linked nodes, with which `models.from_linen` initialises a module."""
-    _validate.at_least_one("sample_block", "num_features", num_features, "it is graph.x.shape[1]")
+    _validate.at_least_one(
+        "sample_block", "num_features", num_features, "give graph.x.shape[1], the number of features of a node"
+    )
     graph = Graph(np.ones((2, num_features), np.float32), np.zeros(2, np.int32), np.array([[0, 1]], np.int32))
     return _batching.whole(Store(graph, np.zeros(2)))
 
@@ -73,8 +75,8 @@ def parts_of(where: str, model: Any) -> Parts:
     parts = _marks.of(getattr(model, "apply", None)).graph
     if parts is None:
         raise ValueError(
-            f"{where}(model): it is no graph neural network. Take gcn, graphsage, gat or gin, or wrap yours in "
-            "graphs.network."
+            f"{where}(model): the model is not a graph neural network. Use graphs.gcn, graphsage, gat or gin, or wrap "
+            "your own model in graphs.network."
         )
     return parts
 
@@ -95,12 +97,13 @@ def _of_examples(function: Callable, parts: Parts, params: Tree, x: InGraph, key
     """Computes a function of the block, and returns the rows [B, ...] of the examples."""
     if not isinstance(x, InGraph):
         raise ValueError(
-            "A graph neural network got inputs without edges. Give it a graph, such as cora, or the examples of "
-            "graphs.subgraphs or graphs.examples."
+            "A graph neural network got inputs without edges. Use a graph data set such as cora, or make the examples "
+            "with graphs.subgraphs or graphs.examples."
         )
     if x.store.hops and not parts.takes_sums:
         raise ValueError(
-            "fedgcn: its sums replace the first propagation of a GCN with two graph layers. Take the model gcn."
+            "fedgcn: this method works only with a two-layer GCN, because its sums of neighbour features replace the "
+            "first propagation step. Use the model gcn with depth=2."
         )
 
     def of_block(block: Block, places: jax.Array, params: Tree, key: jax.Array | None) -> Tree:
@@ -118,10 +121,12 @@ def _of_examples(function: Callable, parts: Parts, params: Tree, x: InGraph, key
 def _checked(block: Block, rows: jax.Array) -> jax.Array:
     if block.store.of_nodes and rows.shape[:1] != (block.num_nodes,):
         raise ValueError(
-            f"network: it returned the shape {rows.shape} for {block.num_nodes} nodes. Return a row for each node."
+            f"network: the model returned the shape {rows.shape} for {block.num_nodes} nodes. To classify nodes, "
+            "return one row for each node of the block."
         )
     if not block.store.of_nodes and rows.shape[:1] != (block.num_graphs,):
         raise ValueError(
-            f"network: it returned the shape {rows.shape} for {block.num_graphs} graphs. Pool its nodes by block.pool."
+            f"network: the model returned the shape {rows.shape} for {block.num_graphs} graphs. To classify whole "
+            "graphs, return one row for each graph, by pooling the nodes with block.pool."
         )
     return rows

@@ -38,7 +38,8 @@ class Cut(NamedTuple):
     def __str__(self) -> str:
         return (
             f"{self.edges:,} of {self.of:,} edges ({100 * self.edges / max(self.of, 1):.1f} %) are cut. Clients have "
-            f"{self.nodes.min():,} to {self.nodes.max():,} nodes; without a neighbour there: {self.isolated:,}."
+            f"{self.nodes.min():,} to {self.nodes.max():,} nodes, and {self.isolated:,} nodes have no neighbour at "
+            "their own client."
         )
 
 
@@ -71,7 +72,10 @@ def metis(key: jax.Array, graph: Graph, *, num_clients: int) -> np.ndarray:
         owner = np.array(pymetis.part_graph(num_clients, neighbours, options=options, recursive=recursive)[1], np.int32)
         if len(np.unique(owner)) == num_clients:
             return owner
-    raise ValueError(f"metis(num_clients={num_clients}): it leaves clients without nodes. Give fewer, or take louvain.")
+    raise ValueError(
+        f"metis(num_clients={num_clients}): METIS leaves some clients without nodes. Lower num_clients, or use the "
+        "partition louvain."
+    )
 
 
 def louvain(key: jax.Array, graph: Graph, *, num_clients: int, resolution: float = 1.0) -> np.ndarray:
@@ -92,9 +96,15 @@ def louvain(key: jax.Array, graph: Graph, *, num_clients: int, resolution: float
     _check("louvain", graph, num_clients)
     _validate.positive("louvain", "resolution", resolution, "1 is usual")
     if len(graph.edges) > _MOST_EDGES:
-        raise ValueError(f"louvain: the graph has more than {_MOST_EDGES:,} edges. Take metis.")
+        raise ValueError(
+            f"louvain: the graph has more than {_MOST_EDGES:,} edges, for which this partition is too slow. Use the "
+            "partition metis."
+        )
     if len(graph.edges) > _MANY_EDGES:
-        messages.note(f"Louvain may take minutes for {len(graph.edges):,} edges; metis takes seconds.")
+        messages.note(
+            f"The Louvain partition may take minutes for {len(graph.edges):,} edges. The partition metis takes only "
+            "seconds."
+        )
     networkx = _library("louvain", "networkx")
     linked = networkx.empty_graph(len(graph.x))
     linked.add_edges_from(graph.edges.tolist())
@@ -149,8 +159,9 @@ def checked_owner(where: str, graph: Graph, owner: Any) -> np.ndarray:
     owner = np.asarray(owner)
     if owner.shape != graph.y.shape or owner.dtype.kind not in "iu" or owner.min() < 0 or owner.max() >= len(owner):
         raise ValueError(
-            f"{where}(owner): each of the {len(graph.y):,} nodes needs a client, numbered from 0. Take a partition "
-            "such as metis or louvain."
+            f"{where}(owner): each of the {len(graph.y):,} nodes needs a client, so owner must be an array of one "
+            "integer client id for each node, numbered from 0. Make it with a partition such as graphs.metis or "
+            "graphs.louvain."
         )
     return owner.astype(np.int32)
 
@@ -158,12 +169,15 @@ def checked_owner(where: str, graph: Graph, owner: Any) -> np.ndarray:
 def _check(where: str, graph: Graph, num_clients: int) -> None:
     if not isinstance(graph, Graph) or graph.graph_of is not None:
         raise ValueError(
-            f"{where}: it cuts the nodes of one graphs.Graph. Partition whole graphs and other examples by iid or "
-            "dirichlet of data.partition."
+            f"{where}: this function works only on the nodes of one graphs.Graph. To partition a set of whole graphs "
+            "or other examples, use data.partition.iid or data.partition.dirichlet."
         )
     _validate.at_least_one(where, "num_clients", num_clients, "10 is usual")
     if num_clients > len(graph.x):
-        raise ValueError(f"{where}(num_clients={num_clients}): the graph has only {len(graph.x)} nodes. Give fewer.")
+        raise ValueError(
+            f"{where}(num_clients={num_clients}): the graph has only {len(graph.x)} nodes, and each client needs at "
+            "least one. Lower num_clients."
+        )
 
 
 def _seed(where: str, key: jax.Array) -> int:

@@ -30,7 +30,10 @@ def split(key: jax.Array, graph: Graph, *, validation: float = 0.4, test: float 
     for name, share in (("validation", validation), ("test", test)):
         _validate.within("split", name, share, 0.0, 1.0, "0.4 is usual for nodes")
     if validation + test >= 1:
-        raise ValueError(f"split(validation={validation}, test={test}): nothing is left to train on. Lower one.")
+        raise ValueError(
+            f"split(validation={validation}, test={test}): nothing is left to train on. Lower validation or test, so "
+            "that their sum is below 1."
+        )
     labelled = np.flatnonzero(graph.is_labelled).astype(np.int32)
     groups = np.zeros(len(labelled)) if groups is None else np.asarray(groups)[labelled]
     _, group, sizes = np.unique(groups, return_inverse=True, return_counts=True)
@@ -45,7 +48,8 @@ def largest_component(graph: Graph) -> Graph:
     """The largest connected part of one graph. Its nodes are numbered anew, and `names` has their former ids."""
     if graph.graph_of is not None:
         raise ValueError(
-            "largest_component(graph): this is a set of graphs, each of which is an example. Leave it out."
+            "largest_component(graph): it works only on a single graph whose nodes are the examples, but this is a set "
+            "of whole graphs. Use the set without largest_component."
         )
     _, component = scipy.sparse.csgraph.connected_components(adjacency(graph), directed=False)
     is_kept = component == np.bincount(component).argmax()

@@ -98,8 +98,10 @@ def _other_fonts(usual: str, letters: frozenset[str]) -> tuple[list[str], frozen
     if missing:
         messages.warn(
             messages.Notice,
-            f"plot: no installed font has {''.join(sorted(missing))!r}",
-            "Install one, such as Noto Sans CJK for Chinese, Japanese and Korean or Noto Emoji, and start Python again",
+            f"plot: no installed font has {''.join(sorted(missing))!r}, so the plot shows a placeholder for these "
+            "characters",
+            "Install a font that has them, such as Noto Sans CJK for Chinese, Japanese and Korean, or Noto Emoji, and "
+            "restart Python",
         )
     return families, missing
 
@@ -227,7 +229,9 @@ def _write(figure: "Figure", path: str | os.PathLike, description: str) -> None:
 
     path = _files.stored(path).absolute()
     if path.is_dir():
-        raise ValueError(f"{path}: is a folder; name a file in it, such as {path / 'figure.pdf'}.")
+        raise ValueError(
+            f"{path}: is a folder, but a plot needs the path of a file. Give one such as {path / 'figure.pdf'}."
+        )
     path.parent.mkdir(parents=True, exist_ok=True)
     ending = path.suffix[1:].lower()
     kind = ending if ending in figure.canvas.get_supported_filetypes() else "png"

@@ -100,9 +100,12 @@ def plot_bands(
 
     from jfed.plot._figure import Figure
 
-    _validate.at_least_one("plot_bands", "smooth", smooth, "1 leaves the curves as they are")
+    _validate.at_least_one("plot_bands", "smooth", smooth, "give 1 for no smoothing")
     if not panels or not all(panel.curves for panel in panels.values()):
-        raise ValueError("plot_bands(panels): each needs at least one curve; check that there are results.")
+        raise ValueError(
+            "plot_bands(panels): it needs at least one panel, and each panel needs at least one curve. Remove empty "
+            "panels, and check that there are results to plot."
+        )
     across = 2 if len(panels) == 4 else min(len(panels), _ACROSS)
     down = -(-len(panels) // across)
     figure = Figure(size or (_COLUMN if across == 1 else _PAGE, down * _HEIGHT + 0.2), dpi=300, layout="constrained")
@@ -125,7 +128,7 @@ def plot_bands(
                 messages.warn(
                     messages.Notice,
                     f"plot_bands: {name} has no value above 0, so a log axis cannot show it",
-                    "Use a linear one",
+                    "Use a linear axis, with log_x=False or log_y=False",
                 )
             marker = "o" if np.isfinite(y.mean(0)).sum() == 1 else "." if points else None
             lines[name] = draw_band(axes, np.asarray(x, float), y, linewidth=1.2, marker=marker, **looks[name])

@@ -50,11 +50,15 @@ def plot_curves(
     It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not curves:
-        raise ValueError("plot_curves(curves={}): needs at least one curve; check that the run logged any rows.")
+        raise ValueError(
+            "plot_curves(curves={}): needs at least one curve. Give curves={name: (x, y)}, and check that the run has "
+            "logged results."
+        )
     expected = expected or {}
     if odd := set(expected) - set(curves):
         raise ValueError(
-            f"plot_curves(expected={sorted(odd)}): there are no curves of these names; name some that are."
+            f"plot_curves(expected={sorted(odd)}): there are no curves of these names. Use only names that are also "
+            "keys of curves."
         )
     figure, axes = canvas(title, xlabel, ylabel)
     axes.set(xscale="log" if log_x else "linear", yscale="log" if log_y else "linear")
@@ -64,7 +68,10 @@ def plot_curves(
     def of(what, name, x, y):
         x, y = np.asarray(x, float), np.asarray(y, float)
         if x.shape != y.shape[-1:] or y.ndim not in (1, 2):
-            raise ValueError(f"plot_curves({what}[{name!r}]): x has shape {x.shape}, y {y.shape}; give equal lengths.")
+            raise ValueError(
+                f"plot_curves({what}[{name!r}]): x has shape {x.shape}, y {y.shape}; give equal lengths, with y as one "
+                "sequence or as one row for each seed."
+            )
         return x, np.where(y > 0, y, np.nan) if log_y else y
 
     for i, (name, (x, y)) in enumerate(curves.items()):
@@ -114,7 +121,10 @@ def plot_points(
     It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not any(groups.values()):
-        raise ValueError("plot_points(groups): needs at least one point; check that there are results.")
+        raise ValueError(
+            "plot_points(groups): it needs at least one point, but all groups are empty. Give groups={group: {point: "
+            "(x, y)}}."
+        )
     figure, axes = canvas(title, xlabel, ylabel)
     lines = []
     for i, points in enumerate(filter(None, groups.values())):
@@ -160,7 +170,10 @@ def plot_distribution(
     values = np.asarray(values, float).ravel()
     values = values[np.isfinite(values)]
     if not values.size:
-        raise ValueError("plot_distribution(values=[]): needs at least one finite value; evaluate some clients first.")
+        raise ValueError(
+            "plot_distribution(values=[]): it needs at least one finite value, but the values are empty, NaN or "
+            "infinite. Give one number for each client, such as its accuracy."
+        )
     figure, axes = canvas(title, xlabel, "clients")
     if "\n" not in title + xlabel:  # a comparison draws this for every run, and finding the margins doubles the time
         figure.set_layout_engine(None)
@@ -219,7 +232,10 @@ def plot_bars(
     It returns the `path` of the file, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not any(groups.values()):
-        raise ValueError("plot_bars(groups): needs at least one value; check that there are results.")
+        raise ValueError(
+            "plot_bars(groups): it needs at least one value, but all groups are empty. Give groups={series: {category: "
+            "value}}."
+        )
     categories = list(dict.fromkeys(name for series in groups.values() for name in series))
     figure, axes = canvas(title, xlabel, ylabel)
     width, bars = 0.8 / len(groups), []

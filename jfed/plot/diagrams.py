@@ -49,13 +49,16 @@ def plot_graphs(path: str | os.PathLike | None, graphs: Mapping[str, Graph], *, 
     from matplotlib.lines import Line2D
 
     if not graphs:
-        raise ValueError("plot_graphs(graphs={}): needs at least one graph; give its edges and positions.")
+        raise ValueError(
+            "plot_graphs(graphs={}): needs at least one graph. Give graphs={name: plot.Graph(rounds, positions)}."
+        )
     for name, graph in graphs.items():
         shape, ends = np.shape(graph.positions), np.array([end for edges in graph.rounds for end in edges], int)
         if len(shape) != 2 or shape[1] != 2 or (ends.size and not 0 <= ends.min() <= ends.max() < shape[0]):
             furthest = f", and edges go to peer {ends.max()}" if ends.size else ""
             raise ValueError(
-                f"plot_graphs({name!r}): positions have shape {shape}{furthest}; give [n, 2], one for each."
+                f"plot_graphs({name!r}): positions have shape {shape}{furthest}. Give an array of the shape [peers, "
+                "2], with a position for every peer, and number the peers from 0."
             )
     across = min(across, len(graphs))
     down = -(-len(graphs) // across)
@@ -134,12 +137,14 @@ def plot_chunks(path: str | os.PathLike | None, phases: Mapping[str, Mapping[str
     titled = [[(f"{phase}: {name}", step) for name, step in named.items()] for phase, named in phases.items()]
     steps = [panel for panels in titled for panel in panels]
     if not steps:
-        raise ValueError("plot_chunks(phases={}): needs at least one step; check that something was sent.")
+        raise ValueError(
+            "plot_chunks(phases={}): needs at least one step. Give phases={phase: {step: plot.Chunks(...)}}."
+        )
     for name, step in steps:
         if np.ndim(step.counts) != 2 or np.shape(step.counts) != np.shape(step.words):
             shapes = f"{np.shape(step.counts)} and {np.shape(step.words)}"
             raise ValueError(
-                f"plot_chunks({name!r}): counts and words have shapes {shapes}; give one of each a device and chunk."
+                f"plot_chunks({name!r}): counts and words have shapes {shapes}. Give both the shape [devices, chunks]."
             )
     wide = min(4, max(map(len, titled)))
     lines = [panels[i : i + wide] for panels in titled for i in range(0, len(panels), wide)]
@@ -238,16 +243,28 @@ def plot_schedule(
     from matplotlib.patches import Patch
 
     if not schedules:
-        raise ValueError("plot_schedule(schedules={}): needs at least one schedule; give its three tables.")
+        raise ValueError(
+            "plot_schedule(schedules={}): it needs at least one schedule. Give schedules={name: (op, chunk, "
+            "microbatch)}, with three arrays of the shape [ticks, devices]."
+        )
     if len(names) != len(lasts):
-        raise ValueError(f"plot_schedule(lasts={tuple(lasts)}): one for each of the {len(names)} names; give as many.")
+        raise ValueError(
+            f"plot_schedule(lasts={tuple(lasts)}): it needs durations, one for each of the {len(names)} names of "
+            f"operations. Give {len(names)} durations."
+        )
     tables = {name: [np.asarray(table, int) for table in three] for name, three in schedules.items()}
     for name, three in tables.items():
         shapes = [table.shape for table in three]
         if len(three) != 3 or len(shapes[0]) != 2 or len(set(shapes)) > 1 or not three[0].size:
-            raise ValueError(f"plot_schedule({name!r}: shapes {shapes}): give three tables of a shape [ticks, n].")
+            raise ValueError(
+                f"plot_schedule({name!r}: shapes {shapes}): a schedule must be three arrays (op, chunk, microbatch) "
+                "that are not empty and have the same shape [ticks, devices]."
+            )
         if three[0].min() < 0 or three[0].max() >= len(names):
-            raise ValueError(f"plot_schedule({name!r}: op {three[0].max()}): must be 0 to {len(names) - 1}; name more.")
+            raise ValueError(
+                f"plot_schedule({name!r}: op {three[0].max()}): each op must be 0 to {len(names) - 1}, because it is "
+                "an index into names. Correct the op, or add entries to names= and lasts=."
+            )
     durations = np.asarray(lasts, float)
     ends = max(durations[op].max(axis=1).sum() for op, _, _ in tables.values())
     lines = [op.shape[1] for op, _, _ in tables.values()]
@@ -309,7 +326,7 @@ def plot_images(
       The path, or without one the matplotlib figure. A notebook shows both as the plot.
     """
     if not rows:
-        raise ValueError("plot_images(rows={}): needs at least one row; check that there are results.")
+        raise ValueError("plot_images(rows={}): it needs at least one row of images. Give rows={name: images}.")
     most = max(len(images) for images in rows.values())
     figure = titled_figure(title, (2.4 + 1.0 * most, 0.6 + 1.2 * len(rows)))
     grid = figure.subplots(len(rows), most + 1, squeeze=False, width_ratios=[2.2, *[1] * most])

@@ -31,7 +31,10 @@ def plot_subgraphs(path: str | os.PathLike | None, graph: Any, owners: Mapping[s
     from jfed.graphs import cut
 
     if not isinstance(owners, Mapping) or not owners:
-        raise ValueError("plot_subgraphs(owners): give partitions by name, as in {'METIS': owner}.")
+        raise ValueError(
+            "plot_subgraphs(owners): it must be a dict with at least one named partition, as in {'METIS': owner}, "
+            "where owner gives the client of each node."
+        )
     classes = graph.y if graph.y.dtype.kind == "i" else np.zeros(len(graph.y), int)
     colours = np.where(graph.is_labelled, np.array(COLOURS)[classes % len(COLOURS)], GREY)
     edges = graph.edges[:: len(graph.edges) // _MOST_EDGES + 1]

@@ -86,15 +86,19 @@ def _usual(pairs: Sequence[Pair], readings: Sequence[list[str]]) -> str:
     proven = {own[0] for _, own in matters if len(own) == 1}
     if len(proven) == 1:
         [usual] = proven
-        messages.note(f"The shapes of the masks show that they were drawn on the {usual} images.")
+        messages.note(
+            "Some images have an EXIF orientation, and the shapes of the masks show that they were drawn on the "
+            f"{usual} images. The masks are aligned accordingly."
+        )
         return usual
     if doubtful := [pair for pair, own in matters if len(own) > 1]:
         first = doubtful[0]
         found = (
             f"{len(doubtful)} masks such as {first.name} have another EXIF orientation than their images "
-            f"({first.mask.orientation} and {first.image.orientation}), and are taken as drawn on the upright images"
+            f"({first.mask.orientation} and {first.image.orientation}), so jfed assumes that they were drawn on the "
+            "upright images"
         )
-        fix = "give drawn_on='upright' if that is right, or drawn_on='stored' if they fit the stored pixels"
+        fix = "give drawn_on='upright' to confirm this, or drawn_on='stored' if they were drawn on the unrotated pixels"
         messages.warn(messages.DoubtfulData, found, fix)
     return UPRIGHT
 
@@ -108,11 +112,14 @@ def _check_shapes(pairs: Sequence[Pair], orientations: Sequence[int], resizes: b
         sizes = *pair.mask.turned(orientation), *pair.image.turned(pair.image.orientation)
         found = "{} has {} x {} pixels, but its image has {} x {}".format(pair.name, *sizes)
         if min(pair.misfit(1), pair.misfit(6)) < misfit:
-            raise ValueError(f"{found}, and no EXIF orientation says how to turn it; save both the same way up.")
+            raise ValueError(
+                f"{found}. The mask seems to be rotated, and no EXIF orientation says how to turn it. Save the mask "
+                "and its image the same way up."
+            )
         if not resizes:
-            raise ValueError(f"{found}; give side=, such as side=128, to resize both.")
+            raise ValueError(f"{found}; give side=, such as side=128, to resize the masks and the images to one size.")
         if misfit == 2:
             stretched.append(found)
     if stretched:
-        found = f"{stretched[0]}, and {len(stretched)} such masks of another aspect ratio are stretched to their images"
-        messages.note(f"{found}. If they were cropped or padded, do the same to the images.")
+        found = f"{stretched[0]}. {len(stretched)} masks with another aspect ratio are stretched to fit their images"
+        messages.note(f"{found}. If the masks were cropped or padded, crop or pad the images in the same way.")

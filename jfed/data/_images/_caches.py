@@ -46,7 +46,9 @@ def read_hugging_face(name: str, columns: tuple[str, str]) -> Raw | None:
             try:
                 datasets = importlib.import_module("datasets")
             except ImportError as error:
-                raise ValueError("its Arrow files need: pip install datasets") from error
+                raise ValueError(
+                    "its Arrow files can only be read with the package datasets; run: pip install datasets"
+                ) from error
             try:
                 parts = [from_hugging_face(datasets.Dataset.from_file(str(path)), columns=columns) for path in paths]
             except Exception as error:  # Arrow and image decoders raise their own kinds

@@ -58,12 +58,17 @@ def bits_in_use(brightest: Mapping[str, int]) -> int:
     if bits < 16:
         messages.note(
             f"The largest value of the 16-bit images is {brightest[top]}, in {top}, so they are read as {bits}-bit "
-            "images. Give bits= for another scale."
+            "images. To scale them differently, give bits= with a number from 8 to 16."
         )
     if dark := [name for name, value in brightest.items() if value >> (bits - 8) < _NEARLY_BLACK <= value]:
-        found = f"{len(dark)} images such as {dark[0]} are nearly black, since {top} needs {bits} bits"
+        found = (
+            f"{len(dark)} images such as {dark[0]} are nearly black, since all images share one scale and "
+            f"{top} needs {bits} bits"
+        )
         messages.warn(
-            messages.DoubtfulData, found, f"give bits={bits} if that is right, or fewer to clip larger values"
+            messages.DoubtfulData,
+            found,
+            f"give bits={bits} to confirm this scale, or fewer bits to brighten the images and clip the largest values",
         )
     return bits
 

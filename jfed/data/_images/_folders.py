@@ -44,9 +44,15 @@ def files_in(root: Path) -> tuple[list[File], list[str]]:
     lost: list[Path] = []
     files = list(_walk(root, (), (root.resolve(),), lost))
     if not files:
-        raise ValueError(f"{root}: holds no images; unpack archives, and name the folder with a folder for each class.")
+        raise ValueError(
+            f"{root}: this folder contains no images. Unpack any archives, and give the folder that has one subfolder "
+            "of images for each class."
+        )
     if lost:
-        return files, [f"{len(lost)} broken links or hidden folders of images are left out, such as {lost[0]}"]
+        return files, [
+            f"{len(lost)} broken links or hidden folders of images are left out, such as {lost[0]}. To read them, "
+            "repair the symbolic links, or remove the dot from the start of the folder names"
+        ]
     return files, []
 
 
@@ -71,8 +77,8 @@ def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts
     labelled = sorted((entry for entry in entries if entry.label), key=lambda entry: entry.label)
     if not labelled:
         raise ValueError(
-            f"{root}: images such as {files[0].path} lie in no folder of a class; make a folder for each class, or "
-            f"give another layout= than {spelled!r}."
+            f"{root}: images such as {files[0].path} are not in a class folder, so they have no labels. Move them into "
+            f"one folder for each class, or give a layout= other than {spelled!r}."
         )
     with_labels = {entry.part for entry in labelled} | {_listing.WHOLE}
     unlabelled = Counter(entry.part for entry in entries if entry.part not in with_labels)
@@ -80,19 +86,22 @@ def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts
     classes = {entry.label for entry in choice.used(labelled)}
     if layout is None and len(classes) == 1:
         raise ValueError(
-            f"{root}: its only class would be {next(iter(classes))!r}; name the folder with a folder for each class, "
-            f"or give layout={spelled!r} if there is one class."
+            f"{root}: the only class would be {next(iter(classes))!r}. Give the folder that has one subfolder for each "
+            f"class, or give layout={spelled!r} if there really is only one class."
         )
     found = _listing.by_name(root, labelled, choice, are_folders=True)
 
     notes = found.notes
     if loose := [entry for entry in entries if not entry.label and entry.part in with_labels]:
-        notes.append(f"{len(loose)} images in no folder of a class are left out, such as {loose[0].picture.name}")
+        notes.append(
+            f"{len(loose)} images that are not in a class folder are left out, such as {loose[0].picture.name}. To use "
+            "them, move them into the folders of their classes"
+        )
     may_be_parts = len(classes) == 2 and any("train" in name.lower() for name in classes)
     doubtful = _words.maybe_held_out(found.clients + (found.classes if may_be_parts else []))
     if doubtful and layout is None and not found.test:
-        fix = f"name the test part by test= and a training part by train=, or give layout={spelled!r} if it is none"
-        notes.append(f"{doubtful[0]!r} is trained on, but is named like a test part; {fix}")
+        fix = f"If it is the test split, name the splits with test= and train=. Otherwise give layout={spelled!r}"
+        notes.append(f"the folder {doubtful[0]!r} is trained on, although its name suggests a test split. {fix}")
     return found
 
 
@@ -163,7 +172,10 @@ def _annotated(files: list[File], names: Folders, table: Path) -> list[File]:
         elif file.path.name in classes:
             labelled.append(File((*names, classes[file.path.name]), file.path))
         else:
-            raise ValueError(f"{table}: has no line for {file.path}; add its name and class, or remove the image.")
+            raise ValueError(
+                f"{table}: this file has no line for {file.path}. Add a line with the name and class of the image, or "
+                "remove the image."
+            )
     return labelled
 
 
@@ -173,7 +185,11 @@ def _meanings(
     """The levels, and the "part", "client" and "class" of the images in each folder, as far as they have them."""
     levels, common = _with_common_test(root, folders, layout, asked) or (_levels(root, folders, layout, asked), set())
     if "part" not in levels and not common and asked != Parts():
-        raise ValueError(f"{root}: has no parts for train= or test= to choose; its layout is {'/'.join(levels)!r}.")
+        raise ValueError(
+            f"{root}: this folder has no split folders such as train/ and test/, since its layout is "
+            f"{'/'.join(levels)!r}. Remove train=, test= and validation=, or give a layout= in which 'part' marks the "
+            "level of the splits."
+        )
     meanings = {names: dict(zip(("part", "class"), names[-2:], strict=True)) for names in common}
     for names in folders - common:
         meanings[names] = dict(zip(levels, names, strict=False))
@@ -222,8 +238,9 @@ def _parsed(layout: str) -> list[str]:
     named = [level for level in levels if level != "*"]
     if "class" not in named or len(set(named)) < len(named) or not set(named) <= set(_LEVELS):
         raise ValueError(
-            f"read_images(layout={layout!r}): a layout has 'class', and may have 'part', 'client' and any number of "
-            "'*', as in 'part/client/class'."
+            f"read_images(layout={layout!r}): a layout names the levels of folders, as in 'part/client/class'. It must "
+            "contain 'class' once, and may contain 'part' (the split) once, 'client' once, and '*' for each level to "
+            "ignore."
         )
     return levels
 
@@ -252,10 +269,10 @@ def _guessed(root: Path, folders: set[Folders], asked: Parts) -> list[str]:
         return layout("class")
     if depths != {2}:
         shortest, longest = (pick(sorted(folders), key=len) for pick in (min, max))
-        cause = f"images lie as deep as {'/'.join(longest)}"
+        cause = f"there are images in folders as deep as {'/'.join(longest)}"
         cause += f", but also in {'/'.join(shortest)}" if len(depths) > 1 else ""
     elif parts := sorted({client for client, _ in folders if _words.is_part(client)}):
-        cause = f"{parts[0]} may be a client or a part (which train= and test= name)"
+        cause = f"{parts[0]} may be a client or a split (name splits with train= and test=)"
     elif len({name for _, name in folders}) == len(folders):
         cause = f"no two folders have a subfolder of the same name, as in {'/'.join(min(folders))}"
     else:
@@ -263,7 +280,7 @@ def _guessed(root: Path, folders: set[Folders], asked: Parts) -> list[str]:
     by_class, by_client = "/".join(layout("class")), "/".join(layout("client", "class"))
     raise ValueError(
         f"{root}: it is unclear which folders are classes, since {cause}. Give layout={by_class!r} if the upper "
-        f"folders are classes, or layout={by_client!r} if they are clients; '*' stands for a level without meaning."
+        f"folders are classes, or layout={by_client!r} if they are clients. In a layout, '*' marks a level to ignore."
     )
 
 

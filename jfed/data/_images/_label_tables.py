@@ -50,11 +50,17 @@ def listing(
     labelled = [(table, names) for table in tables if (names := label_columns(table, columns))]
     for table in [table for table, _ in labelled] or tables:
         if table.rivals:
-            keys = f"each of {[table.image, *table.rivals]!r:.200} fits the names of the images"
-            raise ValueError(f"{table.cells.where}: {keys}, and they give the rows other images; name one by image=.")
+            keys = f"each of the columns {[table.image, *table.rivals]!r:.200} fits the names of the images"
+            raise ValueError(
+                f"{table.cells.where}: {keys}, but they match the rows to different images. Name the right column with "
+                "image=."
+            )
     if not labelled:
         where, others = tables[0].cells.where, tables[0].others
-        raise ValueError(f"{where}: give label=, the column of classes or several of 0 and 1, from {others!r:.300}.")
+        raise ValueError(
+            f"{where}: no column of labels was found, so give label= with one column of classes, or with several "
+            f"columns of 0 and 1. The table has the columns {others!r:.300}."
+        )
     if columns.label is None:
         _refuse_ids(labelled)
     first, names = labelled[0]
@@ -63,16 +69,24 @@ def listing(
     entries: list[Entry] = []
     for (table, own), owner in zip(labelled, owners, strict=True):
         if len(own + names) > 2 and {*own} != {*names}:
-            raise ValueError(f"{first.cells.where} and {table.cells.where}: have other columns; choose them by label=.")
+            raise ValueError(
+                f"{first.cells.where} and {table.cells.where}: these tables have different label columns. Give label= "
+                "with columns that both tables have."
+            )
         if columns.label is None:
-            messages.note(f"{table.cells.where}: the labels are read from {own!r:.200}. Give label= for others.")
+            messages.note(
+                f"{table.cells.where}: the labels are read from the columns {own!r:.200}. Give label= to use other "
+                "columns."
+            )
         labels = _classes(table, *own) if len(own) == 1 else _flags(table, names)
         entries += _entries(table, index, labels, "/".join(owner[wrappers:]), columns, asked)
     entries = _once_each(entries)
 
     with_labels = {entry.part for entry in entries if entry.label not in _NO_LABEL}
     if not with_labels:
-        raise ValueError(f"{first.cells.where}: {names[0]!r} has no labels; name another column by label=.")
+        raise ValueError(
+            f"{first.cells.where}: the column {names[0]!r} has no labels. Name another column with label=."
+        )
     named = {entry.picture.content for entry in entries}
     rest = {file: _part_among(file.folders, asked) for file in files if file.path not in named}
     all_parts = [*(entry.part for entry in entries), *filter(None, rest.values())]
@@ -80,7 +94,10 @@ def listing(
     entries = [entry for entry in entries if entry.part in with_labels]
     choice = _listing.choose(root, entries, unlabelled, asked)
     if unnamed := [file for file, part in rest.items() if part not in unlabelled]:
-        choice.notes.append(f"{len(unnamed)} images that no row names are left out, such as {unnamed[0].path}")
+        choice.notes.append(
+            f"{len(unnamed)} images that no row of a label table mentions are left out, such as {unnamed[0].path}. To "
+            "use them, add their rows to the table"
+        )
     if len(names) == 1:
         return _listing.by_name(root, entries, choice, _listing.in_order, _listing.in_order)
     return _of_flags(entries, choice, names, are_guessed=columns.label is None)
@@ -140,8 +157,11 @@ def _refuse_ids(labelled: Sequence[tuple[Table, list[str]]]) -> None:
         all_differ = all(len({*words}) == len(words) for words in columns)
         may_be_chance = max(map(len, columns)) <= _names.FEW and _words.spelling(name) not in _FOR_ROWS
         if all_differ and not may_be_chance:
-            found = f"{tables[0].cells.where}: each row has another {name!r}, so these are no classes"
-            raise ValueError(f"{found}; add a column of classes, or name the one that has them by label=.")
+            found = (
+                f"{tables[0].cells.where}: each row has a different {name!r}, so this column seems to contain "
+                "ids, not classes"
+            )
+            raise ValueError(f"{found}. Add a column of classes, or name the column of classes with label=.")
 
 
 def _of_flags(entries: list[Entry], choice: _listing.Choice, columns: list[str], *, are_guessed: bool) -> Listing:
@@ -163,17 +183,25 @@ def _entries(
         found = index.find(name, table.path, (part, client))
         if len(found) > 1:
             both = f"{found[0].path} or {found[1].path}"
-            raise ValueError(f"{table.cells.place(row)}: {name!r} may be {both}; write its folder and ending too.")
+            raise ValueError(
+                f"{table.cells.place(row)}: {name!r} may be {both}. Write the folder and the file extension of the "
+                "image in this row."
+            )
         is_absent.append(not found)
         for file in found:
             entries.append(
                 Entry(file.picture, part or _part_among(file.folders, asked) or _listing.WHOLE, client, label)
             )
     if not entries:
-        raise table.cells.error(table.image, is_absent, ", which is no image; name the column of files by image=.")
+        raise table.cells.error(
+            table.image, is_absent, ", which is not the name of any image. Name the column of file names with image=."
+        )
     if any(is_absent):
-        absent = f"{table.cells.describe(table.image, is_absent)}, which is no image, and such rows are left out"
-        messages.warn(messages.DoubtfulData, absent, "correct or delete them")
+        absent = (
+            f"{table.cells.describe(table.image, is_absent)}, which is not the name of any image, so such "
+            "rows are left out"
+        )
+        messages.warn(messages.DoubtfulData, absent, "correct the file names, or delete these rows")
     return entries
 
 
@@ -184,8 +212,11 @@ def _once_each(entries: Sequence[Entry]) -> list[Entry]:
         other = first.setdefault(entry.picture.name, entry)
         if (other.label, other.part) != (entry.label, entry.part):
             both = f"labels {other.label!r} and {entry.label!r}"
-            both = both if other.part == entry.part else f"parts {other.part!r} and {entry.part!r}"
-            raise ValueError(f"{entry.picture.name}: has the {both}; keep one row, or choose the tables by labels=.")
+            both = both if other.part == entry.part else f"splits {other.part!r} and {entry.part!r}"
+            raise ValueError(
+                f"{entry.picture.name}: this image is listed twice, and has the {both}. Keep only one of its rows, or "
+                "choose which tables to read with labels=."
+            )
     return list(dict.fromkeys(entries))
 
 
@@ -208,27 +239,33 @@ def _part_column(table: Table) -> str | None:
 def _filled(table: Table, option: str, name: str) -> list[str]:
     column = _table_files.column_named(table.cells, name)
     if column is None:
-        raise ValueError(f"{table.cells.where}: there is no column {option}={name!r}; it has {table.others!r:.300}.")
+        raise ValueError(
+            f"{table.cells.where}: there is no column {option}={name!r}. Give one of the columns {table.others!r:.300}."
+        )
     words = table.words(column)
     if "" in words:
-        raise table.cells.error(column, [not word for word in words], "; fill it in, or delete the row.")
-    _names.warn_of_marks(table.cells.where, column, {*words}, "delete such rows if it does")
+        raise table.cells.error(column, [not word for word in words], ". Fill in the value, or delete the row.")
+    _names.warn_of_marks(table.cells.where, column, {*words}, "if the value is missing, delete these rows")
     return words
 
 
 def _classes(table: Table, column: str) -> list[str]:
     words = table.words(column)
     names = {word: name_of(word) for word in {*words}}
-    _names.warn_of_marks(table.cells.where, column, {*names.values()}, "write -100 for no label")
+    _names.warn_of_marks(table.cells.where, column, {*names.values()}, "if the label is missing, write -100 instead")
     if "" in names and len(names) > 1:
         found = f"{table.cells.describe(column, [not word for word in words])}, so its image has no label"
-        messages.warn(messages.DoubtfulData, found, "fill it in, or write -100 for no label")
+        messages.warn(messages.DoubtfulData, found, "fill in the label, or write -100 to mark the image as unlabelled")
     has_lists_or_scores = any("|" in name or (_cells.number(name, ".") or 0) % 1 for name in names)
     if has_lists_or_scores or len(names) > max(_names.FEW, len(words) / 2):
         found = (
             f"{table.cells.where}: each of the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}"
         )
-        messages.warn(messages.DoubtfulData, f"{found}, is one class", "name other columns by label= if that is wrong")
+        messages.warn(
+            messages.DoubtfulData,
+            f"{found}, is one class, although they look like ids, scores or lists of labels",
+            "if they are not classes, name the right column or columns with label=",
+        )
     return [names[word] for word in words]
 
 
@@ -239,7 +276,10 @@ def _flags(table: Table, columns: Sequence[str]) -> list[tuple[int | None, ...]]
         flag_of = {word: _BINARY.get(name_of(word).lower()) for word in {*words}}
         flags = [flag_of[word] for word in words]
         if None in flags:
-            fix = ", but several columns of labels must hold 0 or 1; correct it, or name one column by label=."
+            fix = (
+                ", but with several label columns each must contain only 0 or 1. Correct the value, or name a "
+                "single column of classes with label=."
+            )
             raise table.cells.error(column, [flag is None for flag in flags], fix)
         found.append(flags)
     return list(zip(*found, strict=True))

@@ -99,12 +99,16 @@ def choose(where: object, entries: Sequence[Entry], unlabelled: Mapping[str, int
 
     def only(option: str, found: list[str]) -> str | None:
         if len(found) > 1:
-            raise ValueError(f"{where}: {found} may all be the {option} part; choose one, as in {option}={found[0]!r}.")
+            raise ValueError(
+                f"{where}: each of {found} could be the {option} split; choose one, as in {option}={found[0]!r}."
+            )
         return found[0] if found else None
 
     train = asked.train or only("train", named(_words.TRAIN)) or WHOLE
     if train not in names:
-        raise ValueError(f"{where}: no training part has labels; name one of the parts {names} by train=.")
+        raise ValueError(
+            f"{where}: no training split with labels was found. Name one of the splits {names} with train=."
+        )
     held_out = [named(words, train) for words in (_words.TEST, _words.VALIDATION)]
     plain = [found for found in held_out if found and (_words.TEST | _words.VALIDATION) & {*_words.of(found[0])}]
     test = asked.test or only("test", next(filter(None, plain + held_out), []))  # "val" before "testset"
@@ -113,11 +117,16 @@ def choose(where: object, entries: Sequence[Entry], unlabelled: Mapping[str, int
 
     notes = []
     if asked.test is None and (others := [name for name in names if name not in (train, test, asked.validation)]):
-        fix = "choose it by test=" + (f", or give validation={validation!r}" if validation in others else "")
-        notes.append(f"the parts {others} are left out, and the test part is {test!r}; {fix}")
+        fix = "Choose the test split with test=" + (
+            f", or give validation={validation!r} to use that split for validation" if validation in others else ""
+        )
+        notes.append(f"the splits {others} are left out, and the test split is {test!r}. {fix}")
     # A test part without labels beside a validation part is how benchmarks are published.
     if missed := sorted(name for name in unlabelled if test is None or not _words.is_held_out(name)):
-        notes.append(f"the parts {missed} have no labels and are left out")
+        notes.append(
+            f"the splits {missed} have no labels, so their images are left out. To use one of them, label its images "
+            "and name it with test= or validation="
+        )
     roles: dict[str | None, Role] = {train: "train", test: "test", validation: "validation"}
     parts = (Part(name, roles.get(name, "left out"), size) for name, size in sorted({**sizes, **unlabelled}.items()))
     return Choice(Parts(train, test, validation), tuple(parts), notes)
@@ -182,7 +191,10 @@ def numbered(
 
     train, test, validation = map(examples, choice.names)
     if clients and train[0].client < 0:
-        raise ValueError(f"{train[0].picture.name}: belongs to none of the clients {clients!r:.200}; move it to one.")
+        raise ValueError(
+            f"{train[0].picture.name}: this training image belongs to none of the clients {clients!r:.200}. Move it "
+            "into the folder of a client."
+        )
     notes = choice.notes + _words.two_spellings("classes", classes) + _words.two_spellings("clients", clients)
     return Listing(train, test, classes, clients, notes, validation, choice.parts)
 
@@ -198,6 +210,8 @@ def _check(where: object, names: list[str], asked: Parts) -> None:
         if name is None:
             continue
         if name not in names:
-            raise ValueError(f"{where}: {option}={name!r} is no part with labels; those are {names}.")
+            raise ValueError(f"{where}: {option}={name!r} is not a split with labels. Give one of {names}.")
         if options.setdefault(name, option) != option:
-            raise ValueError(f"{where}: {options[name]}= and {option}= are both {name!r}; name two of {names}.")
+            raise ValueError(
+                f"{where}: {options[name]}= and {option}= are both {name!r}. Give two different splits out of {names}."
+            )

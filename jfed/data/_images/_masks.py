@@ -26,8 +26,11 @@ MOST_CLASSES = 1000
 
 _WHITE = 255
 _MANY_IN_ONE_MASK = 64
-_UNSMOOTHED = "resize masks by the nearest pixel and save them as PNG, or give mask_values='all' if each is a class"
-_DECLARE = "give the classes as mask_values=, or mask_values='all' if each value is a class"
+_UNSMOOTHED = (
+    "Resize the original masks with nearest-neighbour interpolation and save them as PNG, or give "
+    "mask_values='all' if each value is a class"
+)
+_DECLARE = "list the pixel values of the classes in mask_values=, or give mask_values='all' if each value is a class"
 _JPEG_NOISE = 32  # grey levels by which most pixels stay within black or white
 
 
@@ -62,7 +65,10 @@ class Asked(NamedTuple):
 def asked(ignore: Any, mask_values: Any, drawn_on: str | None) -> Asked:
     """Checks these arguments of `read_images`."""
     if drawn_on not in (None, _alignment.UPRIGHT, _alignment.STORED):
-        raise ValueError(f"read_images(drawn_on={drawn_on!r}): give 'upright' or 'stored'.")
+        raise ValueError(
+            f"read_images(drawn_on={drawn_on!r}): it must be 'upright' if the masks were drawn on the images after "
+            "their EXIF rotation, or 'stored' if they were drawn on the unrotated pixels."
+        )
     return Asked(_given_codes("ignore", ignore, "none"), _given_codes("mask_values", mask_values, "all"), drawn_on)
 
 
@@ -76,7 +82,10 @@ def _given_codes(option: str, given: Any, instead: str) -> set[int] | None:
         elif re.fullmatch("#[0-9a-fA-F]{6}", word):
             codes.add(int(of_colours(np.array([*bytes.fromhex(word[1:])]))))
         elif word.lower() != instead:
-            raise ValueError(f"read_images({option}={given!r}): give values such as 255 or '#ff0000', or {instead!r}.")
+            raise ValueError(
+                f"read_images({option}={given!r}): it must be pixel values such as 255, colours such as '#ff0000', or "
+                f"{instead!r}."
+            )
     return codes
 
 
@@ -157,7 +166,10 @@ def _legend(masks: Sequence[Picture], surveys: Sequence[_Survey], given: Asked) 
     _check_count(where, len(codes))
     are_many = most > _MANY_IN_ONE_MASK
     if given.values is None and (are_many or finding.verdict == "doubtful"):
-        found = f"{name}: has {most} values, each read as a class, but some pixels may be from smoothing"
+        found = (
+            f"{name}: this mask has {most} different values, and each is read as a class, but some may be "
+            "from smoothing at the edges"
+        )
         messages.warn(messages.DoubtfulData, found, _DECLARE)
     if given.ignored is None and not are_many:
         ignored = _border(where, codes, finding)
@@ -169,8 +181,8 @@ def _border(where: str, codes: set[int], finding: _smoothing.Finding) -> set[int
     is_noisy = finding.verdict == "doubtful" and _WHITE - 1 in codes.difference(finding.areas)
     if is_noisy or not has_void(codes):
         return set()
-    found = f"{where}: the value 255 is read as no label, as in Pascal VOC"
-    messages.warn(messages.DoubtfulData, found, "give ignore=255 if that is right, or ignore='none' for a class")
+    found = f"{where}: the value 255 is read as no label, as in Pascal VOC, so these pixels are ignored"
+    messages.warn(messages.DoubtfulData, found, "give ignore=255 to confirm this, or ignore='none' to make 255 a class")
     return {_WHITE}
 
 
@@ -178,9 +190,15 @@ def _classes(where: str, codes: set[int]) -> list[int]:
     """Checks the number of the codes that are not ignored, and sorts them."""
     _check_count(where, len(codes))
     if not codes:
-        raise ValueError(f"{where}: all their pixels are ignored; give fewer values as ignore=.")
+        raise ValueError(
+            f"{where}: all their pixel values are ignored, so no class is left. Give fewer values in ignore=."
+        )
     if len(codes) == 1:
-        messages.warn(messages.DoubtfulData, f"{where}: they have only one class", "check them")
+        messages.warn(
+            messages.DoubtfulData,
+            f"{where}: they contain only one class, so there is nothing to segment",
+            "check that these files are the masks, and that ignore= and mask_values= leave at least two classes",
+        )
     return sorted(codes)
 
 
@@ -190,17 +208,25 @@ def _declared(where: str, codes: set[int], finding: _smoothing.Finding, declared
         return []
     border = codes & {_WHITE} if _smoothing.are_numbers(declared) else set()
     if others := _smoothing.unexplained(sorted({*finding.areas, *border}), declared):
-        found = f"{where}: {_names(others)!r:.200} are no blends or noise"
-        raise ValueError(f"{found}; add them to mask_values= or ignore=.")
+        found = (
+            f"{where}: the pixel values {_names(others)!r:.200} are not in mask_values=, and do not look "
+            "like smoothing or noise"
+        )
+        raise ValueError(f"{found}. Add them to mask_values= if they are classes, or else to ignore=.")
     return sorted(declared)
 
 
 def _unsmoothed(where: str, finding: _smoothing.Finding, ignored: set[int]) -> list[int]:
     """The codes that smoothed masks had."""
     if not finding.classes:
-        raise ValueError(f"{where}: they were smoothed, and blends cannot be told from classes; {_UNSMOOTHED}.")
+        raise ValueError(
+            f"{where}: they were smoothed, and blended edge values cannot be told from classes. {_UNSMOOTHED}."
+        )
     codes = sorted({*finding.classes, *ignored})
-    found = f"{where}: they were smoothed or were JPEG files, and are read as {_names(codes)!r:.200}"
+    found = (
+        f"{where}: they were smoothed or once saved as JPEG, so each pixel is assigned to one of the "
+        f"classes {_names(codes)!r:.200}"
+    )
     messages.warn(messages.DoubtfulData, found, _DECLARE)
     return codes
 
@@ -226,8 +252,8 @@ def _surveys(masks: Sequence[Picture]) -> list[_Survey]:
 def _check_count(where: str, count: int) -> None:
     if count > MOST_CLASSES:
         raise ValueError(
-            f"{where}: the different values are more than the limit of {MOST_CLASSES} classes; save masks as PNG "
-            "with one value for each class, and without smoothing."
+            f"{where}: the number of different pixel values is more than the limit of {MOST_CLASSES} classes. Save "
+            "masks as PNG, with one value for each class and without smoothing."
         )
 
 
@@ -251,7 +277,9 @@ def _codes(mask: Picture) -> tuple[np.ndarray, np.ndarray | None, Frame]:
         if image.mode.startswith(("I", "F")) or image.mode == "L":
             values = np.asarray(image)
             if values.dtype.kind == "f" and np.any(values % 1):
-                raise ValueError("a mask must hold whole numbers, so resize it without smoothing")
+                raise ValueError(
+                    "a mask must contain only whole numbers, so resize it with nearest-neighbour interpolation"
+                )
             return values.astype(np.int32), None, frame
         pixels = np.asarray(image.convert("RGBA"))
     is_drawn = pixels[..., 3] > 0
@@ -268,5 +296,5 @@ def _black_or_white(image: "Image") -> np.ndarray:
     on_edges = sum(np.count_nonzero(np.diff(codes, axis=axis)) for axis in (0, 1))
     inside = is_between[:-2, :-2] & is_between[2:, :-2] & is_between[:-2, 2:] & is_between[2:, 2:]
     if inside.sum() > on_edges / 4:
-        raise ValueError("JPEG blurs values, so a mask that is not black and white must be a PNG or TIFF file")
+        raise ValueError("JPEG blurs pixel values, so a mask that is not black and white must be a PNG or TIFF file")
     return codes

@@ -115,11 +115,20 @@ def listing(root: Path, paired: Paired, asked: Parts) -> Listing:
     found = _listing.numbered(entries, _listing.choose(root, entries, unlabelled, asked), [], lambda mask: mask)
 
     if bare := [pair.image for pair in paired.pairs if not pair.masks and part(pair) in labelled]:
-        found.notes.append(f"{len(bare)} images without a mask are left out, such as {bare[0].path}")
+        found.notes.append(
+            f"{len(bare)} images without a mask are left out, such as {bare[0].path}. To use them, add masks with the "
+            "same file names"
+        )
     if spare := sorted({*paired.masks} - {pair.masks[0] for pair in whole}):
-        found.notes.append(f"{len(spare)} masks without an image are left out, such as {spare[0].path}")
+        found.notes.append(
+            f"{len(spare)} masks without an image are left out, such as {spare[0].path}. To use them, add images with "
+            "the same file names"
+        )
     if not found.test and (doubtful := _words.maybe_held_out(found.clients)):
-        found.notes.append(f"{doubtful[0]!r} is trained on; give test={doubtful[0]!r} if it is the test part")
+        found.notes.append(
+            f"the folder {doubtful[0]!r} is trained on, although its name suggests a test split. If it is the test "
+            f"split, give test={doubtful[0]!r}"
+        )
     return found
 
 
@@ -136,11 +145,11 @@ def _check_one_to_one(pairs: Sequence[Pair]) -> None:
     for image, (mask, *others), _ in pairs:
         if others:
             raise ValueError(
-                f"{image.path}: both {mask.path} and {others[0].path} may be its mask; give masks=, the name of the "
-                "folder of masks or the end of their names."
+                f"{image.path}: both {mask.path} and {others[0].path} may be its mask; give masks= with the name of "
+                "the right folder of masks, or with the end of their file names, such as '_mask'."
             )
         if image_of.setdefault(mask, image) != image:
             raise ValueError(
-                f"{mask.path}: may be the mask of {image_of[mask].path} or of {image.path}; remove one, or give "
-                "image=, the name of the folder of images."
+                f"{mask.path}: this may be the mask of {image_of[mask].path} or of {image.path}. Remove one of the two "
+                "images, or give image= with the name of the right folder of images."
             )

@@ -81,7 +81,9 @@ def _listed(source: Path | str, shards: dict[str, list[_Shard]], asked: Parts) -
     shards = _with_minus_one(source, shards)
     labelled = {part for part, own in shards.items() if any(y is not None for shard in own for y in shard.labels)}
     if not labelled:
-        raise ValueError(f"{source}: no image has a label; name the column by label=, or read a part that has labels.")
+        raise ValueError(
+            f"{source}: no image has a label. Name the column of labels with label=, or read a split that has labels."
+        )
     entries = [entry for part in sorted(labelled) for shard in shards[part] for entry in _entries(part, shard)]
     unlabelled = {part: sum(len(shard.labels) for shard in shards[part]) for part in shards.keys() - labelled}
     choice = _listing.choose(source, entries, unlabelled, asked)
@@ -89,7 +91,8 @@ def _listed(source: Path | str, shards: dict[str, list[_Shard]], asked: Parts) -
     stems = {_part(Path(source), shard.path) for shard in train if isinstance(shard.path, Path)}
     if len(stems) > 1 and (doubtful := _words.maybe_held_out(stems)):
         choice.notes.append(
-            f"{doubtful[0]!r} is trained on; if it is the test part, name the parts by train= and test="
+            f"{doubtful[0]!r} is trained on, although its name suggests a test split. If it is the test split, name "
+            "the splits with train= and test="
         )
     classes = _fixed_classes(source, train + test)
     if not classes:
@@ -117,7 +120,10 @@ def _with_minus_one(source: Path | str, shards: dict[str, list[_Shard]]) -> dict
     if _classes.signed(labels) or (is_binary and any(map(_classes.signed, of_parts))):
         return shards
     if odd := [y for own in shards.values() for shard in own for y in {*shard.labels} if isinstance(y, int) and y < -1]:
-        raise ValueError(f"{source}: it has the label {min(odd)}; count classes from 0, and write -100 for no label.")
+        raise ValueError(
+            f"{source}: it has the negative label {min(odd)}. Number the classes from 0, and write -100 for an image "
+            "without a label."
+        )
     if not any(isinstance(y, str) for own in shards.values() for shard in own for y in {*shard.labels}):
         _classes.warn_of_minus_one(source, of_parts)
     return {
@@ -151,13 +157,17 @@ def _by_part(source: Path, files: Sequence[Path], asked: Parts) -> dict[str, lis
         parts = {"train": list(files)}
     for part, paths in parts.items():
         if len(folders := sorted({path.parent for path in paths})) > 1:
-            raise ValueError(f"{source}: both {folders[0]} and {folders[1]} hold a part {part!r}; name one of them.")
+            raise ValueError(
+                f"{source}: both {folders[0]} and {folders[1]} contain a split {part!r}. Give one of these two folders "
+                "as the source."
+            )
         shards = [shard for path in paths if (shard := _SHARD.fullmatch(path.stem))]
         numbers = {int(shard["number"]) for shard in shards}
         if any(not int(shard["count"]) == len(shards) == len(numbers) for shard in shards):
             raise ValueError(
-                f"{paths[0].parent}: has {len(shards)} shards of {part!r}, but {shards[0][0]} is one of "
-                f"{int(shards[0]['count'])}; fetch those that are missing and remove old ones, or name a single file."
+                f"{paths[0].parent}: this folder has {len(shards)} shards of {part!r}, but the name {shards[0][0]} "
+                f"says that there are {int(shards[0]['count'])}. Download the missing shards and remove old ones, or "
+                "give a single file."
             )
     return parts
 
@@ -170,7 +180,8 @@ def _opened(path: Path) -> Iterator[Any]:
             yield parquet.ParquetFile(file, buffer_size=_limits.BLOCK, pre_buffer=False)  # or it holds whole columns
         except (arrow.ArrowException, OSError) as error:
             raise ValueError(
-                f"{path}: is no Parquet file, or is damaged ({error}); fetch it again, in a clone by `git lfs pull`."
+                f"{path}: this is not a Parquet file, or it is damaged ({error}). Download it again; in a Git clone, "
+                "run `git lfs pull`."
             ) from error
 
 
@@ -207,19 +218,25 @@ def _class_names(path: Path, schema: Any) -> dict[str, list[str]]:
             if feature.get("_type") == "ClassLabel" and feature.get("names")
         }
     except _files.MISFIT as error:
-        raise ValueError(f"{path}: its metadata `huggingface` are damaged ({error}); fetch it again.") from error
+        raise ValueError(
+            f"{path}: the `huggingface` metadata in this file, which name the classes, are damaged ({error}). Download "
+            "the file again."
+        ) from error
 
 
 def _column(path: Path | str, schema: Any, option: str, given: str | None, candidates: list[str]) -> str:
     """The column that is given, or else the one that is named like the option, or the only candidate."""
     if given is not None and given not in schema.names:
-        raise ValueError(f"{path}: there is no column {option}={given!r}; it has {schema.names}.")
+        raise ValueError(f"{path}: there is no column {option}={given!r}. Give one of the columns {schema.names}.")
     if given is not None:
         return given
     if option in candidates:
         return option
     if len(candidates) != 1:
-        raise ValueError(f"{path}: give {option}=, the column of {option}s: one of {candidates or schema.names}.")
+        raise ValueError(
+            f"{path}: it is unclear which column contains the {option}s, so give {option}= with one of "
+            f"{candidates or schema.names}."
+        )
     return candidates[0]
 
 
@@ -230,16 +247,22 @@ def _shard(path: Path, columns: Columns) -> _Shard:
     with _opened(path) as file:
         stored = sum(file.metadata.row_group(i).total_byte_size for i in range(file.num_row_groups))
         if stored > _pixels.MOST_BYTES:
-            raise ValueError(f"{path}: unpacks to more than {_pixels.MOST_BYTES / 2**30:g} GiB; write fewer rows.")
+            raise ValueError(
+                f"{path}: it unpacks to more than the limit of {_pixels.MOST_BYTES / 2**30:g} GiB. Save a file with "
+                "fewer rows."
+            )
         _limits.check(path, file.metadata.num_rows, _limits.ROWS, "rows")
-        _limits.check_unpacked(path, _limits.TEXTS, 0, file.metadata.num_rows, "write it as several files")
+        _limits.check_unpacked(path, _limits.TEXTS, 0, file.metadata.num_rows, "save it as several smaller files")
         table = file.read(list(dict.fromkeys(wanted))).to_pydict()
     return _Shard(path, functools.partial(_pictures, path, image), *_labelled(path, table, names, *wanted))
 
 
 def _loaded(where: str, dataset: Any, columns: Columns, client: str) -> _Shard:
     if _hugging_face.has_transform(dataset):
-        raise ValueError(f"{where}: it has a transform, which data.from_hugging_face applies. Read it by that.")
+        raise ValueError(
+            f"{where}: this data set has a transform, which read_images does not apply. Read it with "
+            "data.from_hugging_face, which applies the transform."
+        )
     names = {name: dataset.features[name].names for name in _hugging_face.columns_of(dataset, "ClassLabel")}
     image, wanted = _chosen(where, dataset.data.schema, names, columns)
     arrow = dataset.with_format("arrow")
@@ -256,7 +279,10 @@ def _chosen(path: Path | str, schema: Any, classes: dict[str, list[str]], column
     """The column of images; and that of labels, followed by that of clients if one is given."""
     image = _column(path, schema, "image", columns.image, _image_columns(schema))
     if image not in _image_columns(schema):
-        raise ValueError(f"{path}: image={image!r} holds no encoded images; give one of {_image_columns(schema)}.")
+        raise ValueError(
+            f"{path}: the column image={image!r} contains no encoded images. Give one of the columns "
+            f"{_image_columns(schema)}."
+        )
     candidates = [name for name in schema.names if name in (*classes, "label", "labels") and name != columns.client]
     label = _column(path, schema, "label", columns.label, candidates)
     return image, [label] if columns.client is None else [label, _column(path, schema, "client", columns.client, [])]
@@ -284,8 +310,8 @@ def _label(where: str, value: Any, classes: list[str]) -> int | str | None:
     count = len(classes) or MOST_CLASSES
     if not isinstance(value, int | float) or value % 1 or not (0 if classes else -count) <= value < count:
         raise ValueError(
-            f"{where}: the label {value!r:.40} is no text and no whole number in [0, {count}); correct it, or name a "
-            "column with one class a row by label=."
+            f"{where}: the label {value!r:.40} is neither a class name nor a whole number in [0, {count}). Correct the "
+            "label, or give label= with a column that has one class in each row."
         )
     return int(value)
 
@@ -296,7 +322,8 @@ def _fixed_classes(source: Path | str, shards: list[_Shard]) -> list[str]:
     for shard in shards:
         if bool(shard.classes) != bool(classes):
             raise ValueError(
-                f"{source}: only one of {shards[0].path} and {shard.path} names classes; write both alike."
+                f"{source}: only one of {shards[0].path} and {shard.path} stores the names of the classes. Save both "
+                "with the same ClassLabel feature."
             )
         known = set(classes)
         classes += [name for name in shard.classes if name not in known]
@@ -318,6 +345,6 @@ def _in_batches(source: Path | str, folder: Path, batches: Iterable[Any]) -> Ite
         content, path = (cell["bytes"], cell.get("path")) if isinstance(cell, dict) else (cell, None)
         name = f"{source}, row {row}" + (f" ({path})" if path else "")
         if content is None and not path:
-            raise ValueError(f"{name}: has no image; leave the row out.")
+            raise ValueError(f"{name}: this row has no image. Remove the row from the data set.")
         # `datasets` stores only the path of an image that is a local file.
         yield _pixels.Picture(name, folder / str(path) if content is None else content)

@@ -33,7 +33,7 @@ def load(content: bytes, stand_ins: Mapping[tuple[str, str], Any] | None = None)
     # The unpickler reserves memory up to the largest memo index, which writers count from 0 or 1.
     for opcode, index, _ in pickletools.genops(content):
         if opcode.name in ("PUT", "BINPUT", "LONG_BINPUT") and isinstance(index, int) and index > len(content):
-            raise ValueError(f"memo index {index} in a file of {len(content)} bytes")
+            raise ValueError(f"the pickle is damaged, with memo index {index} in a file of {len(content)} bytes")
     unpickler = _Unpickler(io.BytesIO(content), encoding="bytes")
     unpickler.stand_ins = stand_ins or {}
     return unpickler.load()
@@ -51,7 +51,7 @@ def numbers(array: Described) -> np.ndarray:
     if isinstance(code, bytes):
         code, byte_order = code.decode(), byte_order.decode()
     if not re.fullmatch("[<>|=][iuf][1248]", byte_order + code):
-        raise ValueError(f"an array holds {code}, not numbers")
+        raise ValueError(f"an array contains values of the type {code}, not numbers")
     return np.frombuffer(content, byte_order + code).reshape(shape, order="F" if by_column else "C")
 
 
@@ -65,4 +65,6 @@ class _Unpickler(pickle.Unpickler):
             return Described
         if (module, name) == ("_codecs", "encode"):  # by which Python 3 writes bytes in the protocols of Python 2
             return lambda text, codec: text.encode("latin1")
-        raise ValueError(f"refused to load {module}.{name}, which no array needs")
+        raise ValueError(
+            f"refused to load {module}.{name}, since a pickle of arrays does not need it and it could run code"
+        )

@@ -145,7 +145,7 @@ def allocated(shape: tuple[int, int, int, int]) -> np.ndarray:
     """Returns an empty array uint8 [E, H, W, C], or raises a `ValueError` if it would be too large."""
     count, height, width, _ = shape
     needed = math.prod(map(int, shape))
-    message = f"{count} images of {width} x {height} pixels take {needed / 2**30:.1f} GiB, more than"
+    message = f"{count} images of {width} x {height} pixels need {needed / 2**30:.1f} GiB of memory, which is more than"
     cure = "give a smaller side=, such as side=32, or read fewer images"
     if needed > MOST_BYTES:
         raise ValueError(f"{message} the limit of {MOST_BYTES / 2**30:g} GiB; {cure}.")
@@ -254,13 +254,17 @@ def opened(picture: Picture) -> Iterator["Image"]:
                 raise Image.DecompressionBombError
             yield image
     except Image.DecompressionBombError as error:
-        raise ValueError(f"{picture.name}: has more than {MOST_PIXELS} pixels; shrink it or remove it.") from error
+        raise ValueError(
+            f"{picture.name}: has more than {MOST_PIXELS} pixels, which is the limit for one image. Shrink or remove "
+            "this image."
+        ) from error
     except Image.UnidentifiedImageError as error:
         raise ValueError(
-            f"{picture.name}: is damaged, or no image that Pillow decodes; fetch it again, save it as PNG or remove it."
+            f"{picture.name}: is damaged, or is in a format that Pillow cannot decode. Download the image again, save "
+            "it as PNG, or remove it."
         ) from error
     except Exception as error:  # the decoders raise errors of many types
-        raise ValueError(f"{picture.name}: cannot be read ({error}); replace it or remove it.") from error
+        raise ValueError(f"{picture.name}: cannot be read ({error}). Replace or remove this image.") from error
 
 
 def _header(picture: Picture) -> _Header:
@@ -288,7 +292,10 @@ def _decoded(picture: Picture, side: int | None, channels: int, bits: int) -> tu
                 shown = shown.point(lambda value: 255 - value)
             return _fitted(_opaque(shown), side, channels), frame
         if image.mode.startswith(("I", "F")):
-            raise ValueError("its pixels are signed or have 32 bits, so that white is unknown; 8 and 16 bits are read")
+            raise ValueError(
+                "its pixels are signed or have 32 bits, so the value of white is unknown; save it with 8 or 16 "
+                "unsigned bits"
+            )
         return _fitted(_opaque(upright(image)), side, channels), frame
 
 

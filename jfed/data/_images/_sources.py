@@ -20,7 +20,10 @@ _OF_TABLES = frozenset("label labels metadata annotation annotations truth groun
 _STORAGE = frozenset({"images", "imgs", "jpegimages"})
 _SURELY_MASKS = _words.MASKS - {"ann", "ground", "target"}  # which clients and domains are called too
 _NO_CLASSES = _STORAGE | (_SURELY_MASKS - {"mask", "label", "truth"})
-_AS_FRAME = "read_images has no options for a table's format; give a pandas frame as labels= if it needs one."
+_AS_FRAME = (
+    "If this table needs options such as a separator or an encoding, read it with pandas and pass "
+    "the DataFrame as labels=."
+)
 
 
 class Asked(NamedTuple):
@@ -44,7 +47,7 @@ def refuse(path: Path, kind: str, **options: Any) -> None:
     """Raises a `ValueError` if an option is given that a kind of source does not take."""
     for name, value in options.items():
         if value is not None and value is not False:
-            raise ValueError(f"{path}: holds {kind}, to which {name}={value!r:.60} does not apply; leave it out.")
+            raise ValueError(f"{path}: it contains {kind}, so {name}={value!r:.60} does not apply. Remove {name}=.")
 
 
 def listing(root: Path, asked: Asked) -> Listing:
@@ -70,8 +73,9 @@ def _by_masks(root: Path, files: Sequence[File], asked: Asked) -> Listing:
     paired = _pairs.find(root, files, asked.image, None if asked.masks is True else str(asked.masks).strip("/"))
     if paired is None:
         raise ValueError(
-            f"{root}: masks={asked.masks!r} finds no masks that are named like images; give the names of their "
-            "folders, as in image='ct', masks='outlines', or the end of a mask's name, as in masks='_outline'."
+            f"{root}: masks={asked.masks!r} finds no masks whose file names match those of images. Name the two "
+            "folders, as in image='ct', masks='outlines', or give the end of the masks' file names, as in "
+            "masks='_outline'."
         )
     return _pairs.listing(root, paired, asked.parts)
 
@@ -79,20 +83,29 @@ def _by_masks(root: Path, files: Sequence[File], asked: Asked) -> Listing:
 def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, asked: Asked) -> Listing:
     """Reads a folder in which files are named as masks, if the user has not said what they are."""
     mask = paired.masks[0]
-    fix = "give masks=True for segmentation, or masks=False to leave the masks out"
+    fix = "Give masks=True for segmentation, or masks=False to leave the masks out"
     with contextlib.suppress(ValueError):  # the masks may lie outside the parts that have folders of classes
         found = _folders.of_files(root, files, asked.layout, asked.parts)
         if {file.picture for file in paired.masks}.isdisjoint(one.picture for one in found.train + found.test):
             return found
     if asked.layout is not None or not _is_segmentation(root, paired):
         found = _by_folders(root, files, asked)
-        found.notes.append(f"files such as {mask.path} are read as images, but are named as masks; {fix}")
+        found.notes.append(
+            f"files such as {mask.path} are read as ordinary images, although their names suggest segmentation masks. "
+            f"{fix}"
+        )
         return found
     found = _pairs.listing(root, paired, asked.parts)
     if found.clients:
-        found.notes.append(f"the masks are the labels, and {found.clients!r:.200} are clients and not classes; {fix}")
+        found.notes.append(
+            f"segmentation masks were found and are used as labels, so the folders {found.clients!r:.200} are read as "
+            f"clients, not as classes. {fix}"
+        )
     if asked.labels is None and (tables := [*filter(_may_have_labels, _table_files.beside(root))]):
-        found.notes.append(f"the masks are the labels, and {tables[0]} is not read; give masks=True or labels=True")
+        found.notes.append(
+            f"segmentation masks were found and are used as labels, so {tables[0]} is not read. Give masks=True to "
+            "confirm this, or labels=True to read the labels from the table"
+        )
     return found
 
 
@@ -118,15 +131,21 @@ def _by_table(root: Path, files: Sequence[File], asked: Asked) -> Listing:
     else:
         sources = [] if asked.labels is False else _table_files.beside(root)
     if not sources:
-        refuse(root, "image files without a table", labels=asked.labels, image=asked.image, **asked.columns._asdict())
+        refuse(
+            root,
+            "image files without a table of labels",
+            labels=asked.labels,
+            image=asked.image,
+            **asked.columns._asdict(),
+        )
     refuse(root, "images with a table of labels", layout=asked.layout)
     tables = _read(root, files, sources, asked)
     if tables.unread and (are_named or not tables.read):
         raise ValueError(f"{next(iter(tables.unread.values()))} {_AS_FRAME}")
     if not tables.read:
         raise ValueError(
-            f"{root}: no table has a column with the names of its images, such as {files[0].path.name}; name the table "
-            "by labels=, and that column by image=."
+            f"{root}: no table has a column with the names of the images, such as {files[0].path.name}. Give the path "
+            "of the table as labels=, and its column of file names as image=."
         )
     return _of_tables(root, files, tables, asked)
 
@@ -144,7 +163,7 @@ def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
             return _of_tables(root, files, tables, asked)
         if paths:
             raise ValueError(
-                f"{error} If a table such as {paths[0].name} has the labels, name it by labels=."
+                f"{error} If a table such as {paths[0].name} has the labels, give its path as labels=."
             ) from None
         raise
 
@@ -157,13 +176,14 @@ def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
     rivals += [path for path in paths if (path in tables.unread or path not in small) and _may_have_labels(path)]
     if rivals:
         found.notes.append(
-            f"its classes are the folders {found.classes!r:.200}, but {rivals[0]} may have other labels; give "
-            "labels=True to read tables, or labels=False if the folders are right"
+            f"the folders {found.classes!r:.200} are used as classes, but {rivals[0]} may have other labels; give "
+            "labels=True to read the labels from the table, or labels=False if the folders are right"
         )
     if odd := [name for name in found.classes + found.clients if "".join(_words.of(name)) in _NO_CLASSES]:
         found.notes.append(
-            f"the folders {odd!r:.200} are read as classes or clients; give masks= and image= if they hold masks and "
-            "their images, or else say by layout= what the folders mean"
+            f"the folders {odd!r:.200} are read as classes or clients, although their names suggest images or masks. "
+            "For segmentation, name the folders with masks= and image=. Otherwise give layout=, such as "
+            "layout='client/class'"
         )
     return found
 
@@ -171,7 +191,13 @@ def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
 def _of_tables(root: Path, files: Sequence[File], tables: _Tables, asked: Asked) -> Listing:
     found = _label_tables.listing(root, files, tables.images, tables.read, asked.columns, asked.parts)
     causes = [cause for path, cause in tables.unread.items() if _may_have_labels(path) or _words.is_part(path.stem)]
-    return found._replace(notes=found.notes + [f"a table is left out: {cause} {_AS_FRAME}" for cause in causes])
+    return found._replace(
+        notes=found.notes
+        + [
+            f"a table that may contain labels could not be read and is left out. {cause} {_AS_FRAME}"
+            for cause in causes
+        ]
+    )
 
 
 def _may_have_labels(path: Path) -> bool:
@@ -185,7 +211,10 @@ def _named(root: Path, labels: Any) -> list[Any]:
         return [labels]
     paths = [root / name if (root / name).is_file() else _files.located(name) for name in given]
     if absent := [path for path in paths if not path.is_file()]:
-        raise FileNotFoundError(f"read_images(labels={str(absent[0])!r}): there is no such file, nor is it in {root}.")
+        raise FileNotFoundError(
+            f"read_images(labels={str(absent[0])!r}): there is no such file. Give a path that is absolute, or relative "
+            f"to the current folder or to {root}."
+        )
     return paths
 
 

@@ -107,5 +107,7 @@ def two_spellings(kind: str, names: Iterable[str]) -> list[str]:
     for name in names:
         other = seen.setdefault(spelling(name), name)
         if other != name and (kind != "classes" or len(other + name) > 2):
-            return [f"{other!r} and {name!r} are read as two {kind}; spell them alike if they are one"]
+            return [
+                f"{other!r} and {name!r} are read as two {kind}. If they mean the same, give them the same spelling"
+            ]
     return []

@@ -109,27 +109,35 @@ class Asked(NamedTuple):
 
     def require(self, where: Any, header: Sequence[Any], fix: str = "") -> None:
         """Raises a `ValueError` unless a header has the names."""
-        _limits.check(where, len(header), _limits.COLUMNS, "columns", "check its line ends, or split it")
+        _limits.check(
+            where,
+            len(header),
+            _limits.COLUMNS,
+            "columns",
+            "check that each row is on its own line, or keep fewer columns",
+        )
         found = self.count(header)
         if found < len({*map(folded, self.names)}) and not (self.some and found):
             present = {*map(folded, header)}
             absent = ", ".join(repr(name) for name in self.names if folded(name) not in present)
             there = ", ".join(f"{cell!r:.60}" for cell in header[:TOP] if not is_blank(cell))
-            raise ValueError(f"{where}: there is no column {absent:.300} in [{there:.300}]; check the names{fix}.")
+            raise ValueError(
+                f"{where}: there is no column {absent:.300} in [{there:.300}]; check the names for typos{fix}."
+            )
 
     def header(
         self, where: Any, rows: Sequence[Sequence[Any]], columns: Sequence[str] | None, fix: str = ""
     ) -> tuple[list[Any], int]:
         """Returns the header, above which titles may stand, and the place of the first row below it."""
         if not rows:
-            raise ValueError(f"{where}: it has no rows; export the table again{fix}.")
+            raise ValueError(f"{where}: it has no rows. Give a table that has a header and at least one row{fix}.")
         if columns is not None:
             self.require(where, columns, " in column_names=")
             has_header = [*map(folded, rows[0])] == [*map(folded, columns)]
             return list(columns), int(has_header)
         top = self.best_row(rows)
         header = [trimmed(cell) for cell in rows[top]]
-        self.require(where, header, f", or name all columns by column_names= if the file has no header{fix}")
+        self.require(where, header, f", or list all columns in column_names= if the file has no header{fix}")
         return header, top + 1
 
     def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:
@@ -149,7 +157,7 @@ class Asked(NamedTuple):
             if not self.others and i not in exact and name in exact.values():
                 continue
             if name and name in taken:
-                raise ValueError(f"{where}: {name!r} names two columns; give each a name of its own.")
+                raise ValueError(f"{where}: {name!r} names two columns. Give each column a different name.")
             places[i] = name
             taken.add(name)
         return places
@@ -162,21 +170,21 @@ def distinct(cells: Cells, name: str, fix: str) -> tuple[np.ndarray, list[Any]]:
         place, found = column.factorize()
     except (TypeError, NotImplementedError) as error:
         nested = [is_nested(cell) for cell in column.tolist()]
-        raise cells.error(name, nested, f", where one value is needed; {fix}.") from error
+        raise cells.error(name, nested, f", but a single value is needed there; {fix}.") from error
     return place, [cell.item() if isinstance(cell, np.number | np.bool_) else cell for cell in found.tolist()]
 
 
 def named(where: Any, frame: Any, places: Mapping[int, str]) -> Any:
     """Names the columns that were read from `places`, and drops nameless ones that are empty or number the rows."""
     if not len(frame):
-        raise ValueError(f"{where}: there are no rows below the header; export the table again.")
+        raise ValueError(f"{where}: there are no rows below the header. Give a table with at least one row of data.")
     kept = {}
     for i, (place, name) in enumerate(places.items()):
         if name != "":
             kept[name] = i
         elif not is_empty(frame.iloc[:, i]).all() and not _numbers_the_rows(frame.iloc[:, i]):
-            fix = "give it one in the header, and add it to leave_out= if it only numbers the rows"
-            raise ValueError(f"{where}: column {place + 1} has no name; {fix}.")
+            fix = "Name it in the header. If it only numbers the rows, also add that name to leave_out="
+            raise ValueError(f"{where}: column {place + 1} has no name. {fix}.")
     return frame.iloc[:, list(kept.values())].set_axis(list(kept), axis=1)
 
 
@@ -244,14 +252,19 @@ def decimal_sign(where: Any, columns: Iterable[Iterable[Any]], separator: str) -
                 found[sign].append((any(map(str.isdigit, text)), cells))
     if found["."] and found[","]:
         both = " and like ".join(found[sign][0][1][0] for sign in ".,")
-        cure = "give decimal='.' or ',', and save the file without separators between thousands"
-        raise ValueError(f"{where}: it has numbers like {both}; {cure}.")
+        cure = (
+            "Save the file with one decimal sign and without thousands separators, and give decimal='.' or decimal=','"
+        )
+        raise ValueError(f"{where}: it has numbers like {both}, so the decimal sign is unclear. {cure}.")
     sign = "," if found[","] else "."
     doubtful = [(mixed, cells) for mixed, cells in found[sign] if all(map(_THOUSANDS.fullmatch, cells))]
     for mixed, [cell, *_] in doubtful if sign == "," or separator != "," else ():
         if mixed or len(doubtful) == len(found[sign]):
             meanings = f"{cell[:-4]}.{cell[-3:]} or {cell[:-4]}{cell[-3:]}"
-            raise ValueError(f"{where}: {cell} may mean {meanings}; give decimal=.")
+            raise ValueError(
+                f"{where}: the number {cell} may mean {meanings}; give decimal='.' or decimal=',' to say which decimal "
+                "sign the table uses."
+            )
     return sign
 
 

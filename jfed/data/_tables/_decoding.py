@@ -20,7 +20,11 @@ def features(where: Any, table: Table) -> Any:
         learned, width = table.rules.columns[name], len(feature_names(table.rules, name))
         block, first = x[:, first : first + width], first + width
         if not np.isin(block if isinstance(learned, list) else block[:, 1:], (0, 1)).all():
-            raise ValueError(f"{where}: the features of the column {name!r} were changed. Read the table with like=.")
+            raise ValueError(
+                f"{where}: the features of the column {name!r} were changed after reading, so they cannot be converted "
+                "to the encoding of the training table. Read this table with read_table(..., like=TRAINING_TABLE) "
+                "before you change them."
+            )
         if isinstance(learned, list):
             # The last place stands for a missing value, which is all 0.
             place = np.column_stack([block[:, : len(learned)], np.full(len(x), 0.5)]).argmax(1)

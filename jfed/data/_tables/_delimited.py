@@ -69,10 +69,12 @@ def _layout(path: Path, encoding: str, asked: Asked, form: Format) -> tuple[Text
     file = max(candidates, key=lambda one: _fit(one.sample(), asked, form.column_names))
 
     sample = file.sample()
-    fix = ", or give separator= if it is none of comma, semicolon, tab and bar"
+    fix = ", or give separator= if the separator is not a comma, semicolon, tab or vertical bar"
     header, below = asked.header(path, [row.cells for row in sample], form.column_names, fix)
     last = sample[-1]  # a row that is too wide ends the sample
-    _limits.check(f"{path}, line {last.line}", len(last.cells), _limits.COLUMNS, "cells", "check its line ends")
+    _limits.check(
+        f"{path}, line {last.line}", len(last.cells), _limits.COLUMNS, "cells", "check that each row is on its own line"
+    )
     padded = not asked.texts
     if below:
         top = sample[below - 1]
@@ -82,7 +84,7 @@ def _layout(path: Path, encoding: str, asked: Asked, form: Format) -> tuple[Text
     file = file._replace(padded=padded or _is_padded(file, header, asked))
     body = file.sample()
     if not body:
-        raise ValueError(f"{path}: there are no rows below the header; export the table again.")
+        raise ValueError(f"{path}: there are no rows below the header. Give a table with at least one row of data.")
     if below and _has_row_names(body, len(header)):
         header = ["", *header]
     return file, header
@@ -196,9 +198,9 @@ def _parser_of_copy(file: TextFile, header: Sequence[str], places: Mapping[int, 
     if stray:
         messages.warn(
             messages.DoubtfulData,
-            f"{file.path}, line {stray[0]}: a text goes on behind its closing quotation mark, and keeps all its marks "
-            f"({len(stray)} such rows)",
-            'Inside a quoted cell, write each mark as ""',
+            f"{file.path}, line {stray[0]}: a text continues after its closing quotation mark, so it is read with all "
+            f"its quotation marks ({len(stray)} such rows)",
+            'Inside a quoted cell, write each quotation mark twice, as ""',
         )
     content = copy.detach().getvalue()
 
@@ -213,18 +215,24 @@ def _check_row(file: TextFile, row: Row, least: int, most: int) -> None:
     """Raises a `ValueError` for an open quotation, and for more or fewer cells than the header has."""
     if row.is_broken:
         limit = f"{_limits.CHARACTERS:,} characters and {_limits.LINES:,} lines"
-        cause = f"a quotation is not closed at the end of a cell, within the limit of {limit}"
+        cause = f"a quotation is not closed at the end of a cell (the limit for one row is {limit})"
         raise ValueError(f"{file.path}, line {row.line}: {cause}; {_quoting.FIX}.")
     if not least <= len(row.cells) <= _limits.COLUMNS or any(map(str.strip, row.cells[most:])):
         where = f"{file.path}, line {row.line}"
-        _limits.check(where, len(row.cells), _limits.COLUMNS, "cells", "check its line ends")
-        fix = "quote words with separators, or delete the line"
+        _limits.check(where, len(row.cells), _limits.COLUMNS, "cells", "check that each row is on its own line")
+        fix = "Put quotation marks around values that contain the separator, add any missing cells, or delete the line"
         if file.quoted and '"' in row.lines[0]:
-            fix += f"; or {_quoting.FIX}"
+            fix += f". If the quotation marks are the cause, {_quoting.FIX}"
         if _is_cut_by_return(file, row):
-            fix = "a lone carriage return (\\r, ^M) cuts this row in two, so remove it or quote its cell"
+            fix = (
+                "A lone carriage return (\\r, ^M) cuts this row in two, so remove that character or put its "
+                "cell in quotation marks"
+            )
         start = row.lines[0].strip()[:30]
-        raise ValueError(f"{where}: it has {len(row.cells)} cells, and the header {least}, at {start!r}; {fix}.")
+        raise ValueError(
+            f"{where}: it has {len(row.cells)} cells, but the header has {least} (the row starts with {start!r}). "
+            f"{fix}."
+        )
 
 
 def _is_cut_by_return(file: TextFile, row: Row) -> bool:
@@ -239,7 +247,10 @@ def _without_nul(file: TextFile, row: Row, cells: list[str]) -> list[str]:
     """Removes the NULs with which exports fill cells to a fixed width; pandas would cut a cell at any other."""
     cells = [cell.rstrip("\0") for cell in cells]
     if "\0" in "".join(cells):
-        raise ValueError(f"{file.path}, line {row.line}: it has NUL bytes, which are no text; remove them.")
+        raise ValueError(
+            f"{file.path}, line {row.line}: it has NUL bytes, which cannot be part of a text; remove these bytes from "
+            "the file."
+        )
     return cells
 
 

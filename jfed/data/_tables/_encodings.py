@@ -22,8 +22,11 @@ def detect(path: Path, given: str | None) -> str:
     if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return "utf-16"
     if b"\0" in start.partition(b"\n")[0]:
-        fix = "remove them, or if it is UTF-16 without a mark, give encoding='utf-16-le' or -be"
-        raise ValueError(f"{path}: it has NUL bytes, which are no text; {fix}.")
+        fix = (
+            "remove these bytes, or give encoding='utf-16-le' or 'utf-16-be' if the file is UTF-16 without "
+            "a byte-order mark"
+        )
+        raise ValueError(f"{path}: it has NUL bytes, which cannot be part of a text; {fix}.")
     return "utf-8"
 
 

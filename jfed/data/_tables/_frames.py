@@ -18,17 +18,23 @@ from jfed.data._tables._cells import Asked, Cells, Format
 def checked(caller: str, form: Format) -> Format:
     """Checks the options of a file, and returns them with `column_names` as a list of strings."""
     if form.decimal not in (None, ".", ","):
-        raise ValueError(f"{caller}(decimal={form.decimal!r}): choose '.' or ','.")
+        raise ValueError(f"{caller}(decimal={form.decimal!r}): choose '.' or ',' as the decimal sign.")
     separators = np.ravel(form.separator or "")  # of several, the one that fits is taken
     are_characters = all(isinstance(one, str) for one in separators)
     if form.separator and (not are_characters or form.separator in (r"\t", r"\s+", "tab")):
-        raise ValueError(f"{caller}(separator={form.separator!r}): give the character itself, such as '\\t' or ' '.")
+        raise ValueError(
+            f"{caller}(separator={form.separator!r}): it must be the separating character itself, such as '\\t' for a "
+            "tab or ' ' for a space."
+        )
     if form.quoted is not None:
         _validate.flags(caller, quoted=form.quoted)
     try:
         "".encode(form.encoding or "utf-8")
     except LookupError as error:
-        raise ValueError(f"{caller}(encoding={form.encoding!r}): give one that Python has, as 'cp1252'.") from error
+        raise ValueError(
+            f"{caller}(encoding={form.encoding!r}): Python does not know this encoding. Give one such as 'utf-8' or "
+            "'cp1252'."
+        ) from error
     return (
         form
         if form.column_names is None
@@ -58,7 +64,9 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
         try:
             cells = _shards.read(files, asked, lambda file, wanted: _of_file(file, wanted, form))
         except MemoryError as error:
-            raise ValueError(f"{source!s:.300}: its cells do not fit in memory; split it.") from error
+            raise ValueError(
+                f"{source!s:.300}: the table does not fit in memory. Use a file with fewer rows or columns."
+            ) from error
     else:
         _shards.warn_of_names(asked.caller, source)
         cells = _of_object(source, asked, form)
@@ -75,19 +83,27 @@ def _of_file(path: Path, asked: Asked, form: Format) -> Cells:
     if mark == b"PK\x03\x04":
         return _workbooks.read(path, asked, form)
     if mark == b"\xd0\xcf\x11\xe0":
-        raise ValueError(f"{path}: this is an old or locked workbook; save it as .xlsx or .csv, without a password.")
+        raise ValueError(
+            f"{path}: this Excel workbook has the old .xls format or a password; save it as .xlsx or .csv, without a "
+            "password."
+        )
     if mark == b"\xff\xff\xff\xff":
         return _of_arrow_stream(path, asked, form)
     if mark + rest == b"ARROW1\0\0":
-        raise ValueError(f"{path}: this is a Feather file; read it by pandas.read_feather, and give the frame.")
+        raise ValueError(
+            f"{path}: this is a Feather file, which jfed cannot read. Read it with pandas.read_feather, and pass the "
+            "DataFrame instead of the path."
+        )
     _limits.check_text_file(path, asked.allowed)
     encoding = _encodings.detect(path, form.encoding)
     with _encodings.opened(path, encoding) as text:
         start = text.read(_limits.BLOCK)
     if not start.strip():
-        raise ValueError(f"{path}: the file is empty; export the table again.")
+        raise ValueError(f"{path}: the file is empty; export or download the table again.")
     if start.startswith("version https://git-lfs"):
-        raise ValueError(f"{path}: this is a pointer of Git LFS; fetch the file by `git lfs pull`.")
+        raise ValueError(
+            f"{path}: this is only a Git LFS pointer, not the data; download the file with `git lfs pull`."
+        )
     reader = _records.read_file if _records.is_json(path, start) else _delimited.read
     return reader(path, encoding, asked, form)
 
@@ -98,7 +114,9 @@ def _of_object(source: Any, asked: Asked, form: Format) -> Cells:
         return _of_frame(f"{where}(a frame)", source, asked, form)
     if hasattr(source, "column_names"):  # of Hugging Face's datasets
         if isinstance(source, Mapping):
-            raise ValueError(f"{where}: this data set has the splits {list(source)}; give one, as in source['train'].")
+            raise ValueError(
+                f"{where}: this data set has the splits {list(source)}. Pass a single split, as in source['train']."
+            )
         if hasattr(source, "to_list"):
             features = getattr(source, "features", {})
             names = {column: list(one.names) for column, one in features.items() if hasattr(one, "names")}
@@ -106,13 +124,16 @@ def _of_object(source: Any, asked: Asked, form: Format) -> Cells:
     if isinstance(source, Mapping):
         return _records.read(where, source, asked, form)
     if not isinstance(source, Collection) or isinstance(source, bytes | set) or hasattr(source, "columns"):
-        raise ValueError(f"{where}: a {type(source).__name__} is no table; give a path, a pandas frame or a list.")
+        raise ValueError(
+            f"{where}: a {type(source).__name__} is not a table. Give the path of a file, a pandas DataFrame or a list "
+            "of rows."
+        )
     return _records.read(where, source.tolist() if isinstance(source, np.ndarray) else list(source), asked, form)
 
 
 def _of_frame(where: Any, frame: Any, asked: Asked, form: Format) -> Cells:
     if form.column_names is not None:
-        raise ValueError(f"{where}: its columns have names already; leave out column_names=.")
+        raise ValueError(f"{where}: its columns already have names. Remove column_names=.")
     if asked.index_name and not {*frame.index.names} & {*frame.columns}:
         frame = frame.reset_index(names=asked.index_name if frame.index.names == [None] else None)
     elif asked.count(name for name in frame.index.names if name is not None and name not in frame.columns):
@@ -156,7 +177,13 @@ def _of_arrow_stream(path: Path, asked: Asked, form: Format) -> Cells:
             rows += len(batch)
             size += batch.nbytes + sum(map(_string_bytes, batch.columns))
             _limits.check(path, rows, _limits.ROWS, "rows")
-            _limits.check_unpacked(path, asked.allowed, size, rows, "load it by datasets if you trust the file")
+            _limits.check_unpacked(
+                path,
+                asked.allowed,
+                size,
+                rows,
+                "if you trust the file, load it with datasets.load_from_disk and pass the result",
+            )
             batches.append(batch)
         table = arrow.Table.from_batches(batches, arrow.schema(map(stream.schema.field, places)))
         frame = table.to_pandas(integer_object_nulls=True)
@@ -174,7 +201,9 @@ def _undamaged(path: Path) -> Iterator[None]:
     except MemoryError:  # Arrow's is an `ArrowException` too, but no sign of damage
         raise
     except (arrow.ArrowException, OSError) as error:
-        raise ValueError(f"{path}: it is damaged ({_validate.shown(error, str)}); fetch it again.") from error
+        raise ValueError(
+            f"{path}: it is damaged ({_validate.shown(error, str)}); download or save the file again."
+        ) from error
 
 
 def _with_schema(path: Path, frame: Any, schema: Any, asked: Asked, form: Format) -> Cells:
@@ -183,7 +212,9 @@ def _with_schema(path: Path, frame: Any, schema: Any, asked: Asked, form: Format
     cells = _of_frame(path, frame, asked._replace(some=True), form)
     if len(cells.frame) < len(frame) and len(names) < len(schema.names):
         count = len(frame) - len(cells.frame)
-        messages.warn(messages.Notice, f"{path}: {count} rows are empty in {names!r:.200}, and are left out")
+        messages.warn(
+            messages.Notice, f"{path}: {count} rows have no values in the columns {names!r:.200}, so they are left out"
+        )
     return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
 
 
@@ -215,13 +246,16 @@ def _with_json_decoded(path: Path, values: list[Any], kind: Any) -> list[Any]:
     try:
         return [decoded(value, kind) for value in values] if _holds_json(kind) else values
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"{path}: a cell of the type JSON is invalid ({error}); save the file again.") from error
+        raise ValueError(
+            f"{path}: a column of the type JSON contains invalid JSON ({error}). Correct that value, and save the file "
+            "again."
+        ) from error
 
 
 def _check_parquet(path: Path, names: list[str], allowed: _limits.Unpacked) -> None:
     """Checks the size of some columns by the file's metadata, and that of strings before repeats are copied."""
     parquet = _machine.optional("pyarrow.parquet", "tables")
-    fix = "read it by pandas if you trust the file, and give the frame"
+    fix = "if you trust the file, read it with pandas.read_parquet and pass the DataFrame"
     metadata = parquet.read_metadata(path)
     _limits.check(path, metadata.num_rows, _limits.ROWS, "rows")
     wanted = {*names}
@@ -261,7 +295,11 @@ def _without_repeated_header(cells: Cells) -> Cells:
             return cells
     if len(rows) == len(cells.frame):
         return cells
-    messages.warn(messages.Notice, f"{cells.place(rows[0])}: it repeats the header, and is left out", "Delete it")
+    messages.warn(
+        messages.Notice,
+        f"{cells.place(rows[0])}: it repeats the header, so this row is left out",
+        "Delete the row to silence this warning",
+    )
     return cells._replace(frame=cells.frame.iloc[np.delete(np.arange(len(cells.frame)), rows)])
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TextIO
 from jfed.data._tables import _limits
 
 _LINE = re.compile(r"([^\r\n]*+)(?:\r\n?|\n|$)")
-_FIX = "put each row on its own line, or fetch the file again if it is damaged"
+_FIX = "put each row on its own line, or download the file again if it is damaged"
 
 
 class Splitting(NamedTuple):

@@ -47,10 +47,10 @@ def word(cell: Any) -> str:
 
 def words(cells: _cells.Cells, name: str) -> list[str]:
     """The word in each row of a column of labels or clients."""
-    fix = "give each row one"
+    fix = "write one value in each row of this column"
     place, found = _cells.distinct(cells, name, fix)
     if tuples := [i for i, cell in enumerate(found) if _cells.is_nested(cell)]:
-        raise cells.error(name, np.isin(place, tuples), f", where one value is needed; {fix}.")
+        raise cells.error(name, np.isin(place, tuples), f", but a single value is needed there; {fix}.")
     spelled = [word(cell).strip() for cell in [*found, None]]
     return [spelled[i] for i in place]
 
@@ -72,14 +72,20 @@ def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
         other = spelled.setdefault(_cells.folded(name), name)
         if other != name:
             both = f"{other!r:.60} and {name!r:.60}"
-            return f"{where}: {column!r} has both {both}; write them alike if they mean the same"
+            return (
+                f"{where}: the column {column!r} has both {both}, which differ only in case, spacing or punctuation. "
+                "Use one spelling if they mean the same, or else clearly different names"
+            )
     return ""
 
 
 def check_count(where: Any, column: str, names: Collection[str]) -> None:
     """Refuses a feature with too many different words."""
     if len(names) > MOST_WORDS:
-        raise ValueError(f"{where}: {column!r} has {len(names)} different words; name it in leave_out=.")
+        raise ValueError(
+            f"{where}: the column {column!r} has {len(names)} different text values, but at most {MOST_WORDS} can be "
+            "one-hot encoded. Name the column in leave_out=."
+        )
 
 
 def no_plain_numbers(where: Any, column: str, names: Collection[str]) -> str:
@@ -87,7 +93,10 @@ def no_plain_numbers(where: Any, column: str, names: Collection[str]) -> str:
     amounts = sorted(filter(_MAYBE_NO_WORD.fullmatch, names))
     if not amounts or len(amounts) <= max(FEW, 0.9 * len(names)) and not all(map(_AMOUNT.fullmatch, names)):
         return ""
-    return f"{where}: {column!r} has values like {min(amounts, key=_cells.is_number)!r:.60}, which are no plain numbers"
+    return (
+        f"{where}: the column {column!r} has values like {min(amounts, key=_cells.is_number)!r:.60}, which look like "
+        "amounts or dates but are not plain numbers"
+    )
 
 
 def are_no_categories(names: Collection[str], rows: int) -> bool:
@@ -113,5 +122,5 @@ def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> 
     if "-1" in names and "-2" not in names and (len(names) == 1 or not {*names} <= {"-1", "0", "1", "+1"}):
         marks.add("-1")
     if marks:
-        found = f"{where}: {column!r} has {min(marks)!r}, which is numbered like the others"
+        found = f"{where}: the column {column!r} has {min(marks)!r}, which is read as an ordinary class or client"
         messages.warn(messages.DoubtfulData, f"{found}, but may mean a missing value", fix)

@@ -155,10 +155,10 @@ def _counted_after_point(years: Sequence[str], periods: Sequence[str], plain: np
         may_count = largest <= _WEEKS or (largest > _HUNDREDTHS and len(periods) >= _SURE)
         if (has_zeros and len({*map(len, periods)}) > 1) or largest <= _MONTHS or is_dense:
             tens = [] if has_zeros else [one for one in periods if 0 < 10 * int(one) <= largest]
-            doubt = f"in which .{tens[0]} may also be .{tens[0]}0" if tens else ""
+            doubt = f"where .{tens[0]} may also stand for .{tens[0]}0" if tens else ""
             yield reading._replace(is_likely=True, doubt=doubt, allows_plain=largest > _MONTHS)
         elif may_count and not _is_even(plain) and any(int(one) % _ROUND for one in periods):
-            yield reading._replace(is_likely=len(periods) >= _SURE, doubt="or a decimal year")
+            yield reading._replace(is_likely=len(periods) >= _SURE, doubt="or as a decimal year")
 
 
 def _period_and_year(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:

@@ -51,7 +51,10 @@ def joined(
     headers = {party: _sites.header(file, label=id, **form) for party, file in files.items()}
     everywhere = {_cells.folded(name) for header in headers.values() for name in header}
     if unknown := [name for name in leave_out if _cells.folded(name) not in everywhere]:
-        raise ValueError(f"the parties: none has the column {unknown[0]!r} of leave_out. Check its name.")
+        raise ValueError(
+            f"the parties: none has the column {unknown[0]!r} that leave_out names. Correct the name, or remove it "
+            "from leave_out."
+        )
     frames, of_words = {}, {}
     for party, file in files.items():
         own = [name.removeprefix(f"{party}.") for name in words]
@@ -64,7 +67,10 @@ def joined(
     frames = {party: frame.loc[ids] for party, frame in frames.items()}
     for other in holders[:-1]:
         if not frames[other][label].equals(frames[holders[-1]][label]):
-            raise ValueError(f"the parties {other!r} and {holders[-1]!r} differ in {label!r}. Keep it in one file.")
+            raise ValueError(
+                f"the parties {other!r} and {holders[-1]!r} have different values in the label column {label!r}. Keep "
+                "this column in the file of only one party."
+            )
     count = collections.Counter(name for frame in frames.values() for name in frame)
     cells, columns, all_words = {id: ids}, dict[str, list[str]](), []
     for party, frame in frames.items():
@@ -113,11 +119,13 @@ def _common_ids(id: str, of_parties: Mapping[str, Any], leading: Sequence[str]) 
     common = set.intersection(*({*ids} for ids in of_parties.values()))
     if not common:
         samples = ", ".join(f"{party!r} has {ids[0]!r}" for party, ids in of_parties.items())
-        raise ValueError(f"the parties have no {id!r} in common: {samples}. Write the ids alike.")
+        raise ValueError(
+            f"the parties have no {id!r} in common: {samples}. Write each id in the same way in all files."
+        )
     for party, ids in of_parties.items():
         if alone := [one for one in ids if one not in common]:
             messages.note(
-                f"{len(alone):,} of the {len(ids):,} rows of {party!r} are left out, since another party lacks their "
-                f"{id!r}: {_validate.shown(alone[:3])}."
+                f"{len(alone):,} of the {len(ids):,} rows of {party!r} are left out, since another party has no row "
+                f"with the same {id!r}. Examples are {_validate.shown(alone[:3])}."
             )
     return [one for one in of_parties[leading[0]] if one in common]

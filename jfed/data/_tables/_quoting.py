@@ -13,7 +13,7 @@ from typing import NamedTuple
 from jfed import messages
 from jfed.data._tables import _cells, _encodings, _limits, _lines
 
-FIX = "is a quotation mark missing? If quotation marks are ordinary characters in this file, give quoted=False"
+FIX = "add the missing quotation mark, or give quoted=False if quotation marks are ordinary characters in this file"
 
 _INSIDE = r'[^"]*+(?:""[^"]*+)*+'  # what two quotation marks enclose
 
@@ -147,7 +147,7 @@ def is_quoted(file: TextFile, width: int) -> bool:
             messages.DoubtfulData,
             f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines, which are read as "
             f"{'a row each' if are_rows else 'one row'}",
-            "Give quoted=False if they are rows, and quoted=True if they are one",
+            "Give quoted=False if each line is a row, or quoted=True if the lines form one row",
         )
     return not are_rows
 

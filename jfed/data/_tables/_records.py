@@ -49,7 +49,10 @@ def read(where: Any, value: Any, asked: Asked, form: Format) -> Cells:
     """Reads a list of rows, or an object that holds them."""
     if isinstance(value, Mapping) and isinstance(form.sheet, str):
         if form.sheet not in value:
-            raise ValueError(f"{where}: there is no key sheet={form.sheet!r}; give one of {list(value)!r:.300}.")
+            raise ValueError(
+                f"{where}: there is no key sheet={form.sheet!r} in this object. Give one of the keys "
+                f"{list(value)!r:.300} as sheet=."
+            )
         value = value[form.sheet]
     if isinstance(value, Mapping):
         rows = _rows_in(where, value, asked, _KEYS) or _longest_list(value, asked)
@@ -87,7 +90,9 @@ def _parse(path: Path, encoding: str) -> tuple[list[Any], list[int]]:
         except RecursionError as error:
             raise ValueError(f"{path}, line {line}: it {_messages.TOO_DEEP}.") from error
         except ValueError as error:
-            raise ValueError(f"{path}, line {line}: a number has too many digits; write it as a string.") from error
+            raise ValueError(
+                f"{path}, line {line}: a number has too many digits to be read. Put it in double quotes, as a string."
+            ) from error
         values.append(value)
         lines.append(line)
         if len(values) % _limits.BLOCK == 0:  # they may all stand in one line
@@ -100,7 +105,10 @@ def _syntax_error(path: Path, error: json.JSONDecodeError, first_line: int) -> V
     cause = f"{error.msg}, near {near!r}"
     if error.lineno != first_line:
         cause += f", in the value that starts in line {first_line}"
-    fix = "remove comments, code fences and trailing commas, use double quotes, or fetch a file again that is cut short"
+    fix = (
+        "remove comments, code fences and trailing commas, and use double quotes. If the file is cut "
+        "short, download it again"
+    )
     return ValueError(f"{path}, line {error.lineno}: this is not JSON ({cause}); {fix}.")
 
 
@@ -121,13 +129,18 @@ def _rows_in(where: Any, value: Any, asked: Asked, depth: int) -> list[Any]:
     if asked.count(value.keys() - lists) == len(asked.names):
         if lists and depth == _KEYS:
             messages.warn(
-                messages.DoubtfulData, f"{where}: it is read as one row", f"Give sheet={lists[0]!r} for those in it"
+                messages.DoubtfulData,
+                f"{where}: the whole object is read as one row, although its key {lists[0]!r} contains a list of rows",
+                f"Give sheet={lists[0]!r} to read that list instead",
             )
         return [value]
     found = {key: rows for key, one in value.items() if (rows := _rows_in(where, one, asked, depth - 1))}
     tables = {key: rows for key, rows in found.items() if rows[0] is not value[key]}
     if len(tables) > 1:
-        raise ValueError(f"{where}: it has rows under the keys {list(tables)!r:.300}; give one as sheet=.")
+        raise ValueError(
+            f"{where}: it has rows under each of the keys {list(tables)!r:.300}; give one as sheet=, such as "
+            f"sheet={next(iter(tables))!r:.60}."
+        )
     if tables:
         return next(iter(tables.values()))
     is_by_index = all(isinstance(one, Mapping) for one in value.values())
@@ -162,7 +175,10 @@ def _of_columns(where: Any, value: Mapping[Any, Any], asked: Asked) -> list[Any]
     index = _keys(list(columns.values()))
     for key, column in columns.items():
         if len(column) < len(index) and key not in asked.optional:
-            raise ValueError(f"{where}: {key!r} has {len(column)} of {len(index)} rows; give each column all rows.")
+            raise ValueError(
+                f"{where}: the column {key!r} has {len(column)} of {len(index)} rows. Give all columns the same number "
+                "of rows."
+            )
     rows = [{key: column.get(i) for key, column in columns.items()} for i in index]
     return [dict.fromkeys(keys) | row for row in rows[:1]] + rows[1:]  # the first names the unread columns too
 
@@ -176,28 +192,39 @@ def _with_names(where: Any, header: Sequence[Any], rows: Sequence[Any], asked: A
     asked.places(where, header)  # refuses a name that occurs twice, of which a dict would keep one
     for number, row in enumerate(rows, 1):
         if len(row) != len(header):
-            raise ValueError(f"{where}, row {number}: it has {len(row)} cells for {len(header)} columns; correct it.")
+            raise ValueError(
+                f"{where}, row {number}: it has {len(row)} values, but there are {len(header)} columns. Give the row "
+                "one value for each column."
+            )
     return [dict(zip(map(str, header), row, strict=True)) for row in rows]
 
 
 def _of_rows(where: Any, rows: list[Any], numbers: Sequence[int], unit: str, asked: Asked, form: Format) -> Cells:
     if not rows:
-        raise ValueError(f"{where}: there are no {'texts' if asked.texts else 'rows'}; give at least one.")
+        raise ValueError(
+            f"{where}: there are no {'texts' if asked.texts else 'rows'} to read. Give data with at least one."
+        )
     if all(isinstance(row, list | tuple) and not _messages.is_conversation(row) for row in rows):
         header, below = asked.header(where, rows[:1], form.column_names)
         rows, numbers = _with_names(where, header, rows, asked)[below:], numbers[below:]
     elif form.column_names is not None:
-        raise ValueError(f"{where}: column_names= is for rows that are lists of cells; leave it out.")
+        raise ValueError(
+            f"{where}: column_names= applies only if each row is a list of values, and these rows are not. Remove "
+            "column_names=."
+        )
     if asked.texts:
         rows = [row if isinstance(row, Mapping) else {asked.texts[0]: row} for row in rows]
     for number, row in zip(numbers, rows, strict=True):
         if not isinstance(row, Mapping):
-            raise ValueError(f"{where}, {unit} {number}: {_validate.shown(row)} is no row; write it as an object.")
+            raise ValueError(
+                f"{where}, {unit} {number}: {_validate.shown(row)} is not a row. Write each row as a dict or JSON "
+                "object that maps column names to values."
+            )
     keys = _keys(rows)
     if rows:
-        fix = ", or flatten nested objects by pandas.json_normalize" * any(map(_cells.is_nested, rows[0].values()))
+        fix = ", or flatten nested objects with pandas.json_normalize" * any(map(_cells.is_nested, rows[0].values()))
         if fix and len(rows) == 1:
-            fix += ", or give the key of the rows as sheet="
+            fix += ", or give the key that contains the rows as sheet="
         asked.require(f"{where}, {unit} {numbers[0]}", keys, fix)
     places = asked.places(where, keys)
     _limits.check(where, len(rows) * len(places), _limits.OBJECTS, "cells", "save it as Parquet")

@@ -29,8 +29,10 @@ def paths_in(source: Any) -> list[Any]:
 def warn_of_names(caller: str, source: Any) -> None:
     """Warns of a list of texts that are probably the names of files in another folder."""
     if isinstance(source, list | tuple) and source and all(map(_is_file_name, source)):
-        found = f"{caller}: there are no files {_validate.shown(source)}, so the names themselves are the rows"
-        messages.warn(messages.DoubtfulData, found, "Check the paths if you mean files")
+        found = (
+            f"{caller}: there are no files {_validate.shown(source)}, so these strings themselves are read as the data"
+        )
+        messages.warn(messages.DoubtfulData, found, "If you mean files, correct their paths")
 
 
 def _is_file_name(entry: Any) -> bool:
@@ -57,7 +59,9 @@ def files_of(path: Path) -> list[Path]:
         splits = _listed_in(path / _SPLITS, lambda saved: saved["splits"])
         if len(splits) > 1:
             names = [split.name for split in splits]
-            raise ValueError(f"{path}: this data set has the splits {names}; name one, as {splits[0]}.")
+            raise ValueError(
+                f"{path}: this data set has the splits {names}. Give the folder of one split, such as {splits[0]}."
+            )
         [path] = splits
     return _listed_in(path / _STATE, lambda saved: [file["filename"] for file in saved["_data_files"]])
 
@@ -68,11 +72,13 @@ def _listed_in(index: Path, names_in: Callable[[Any], list[str]]) -> list[Path]:
     try:
         paths = [index.with_name(name) for name in names_in(saved)]
     except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{index}: it is damaged ({error}); save the data set again.") from error
+        raise ValueError(f"{index}: it is damaged ({error}). Save the data set again with save_to_disk.") from error
     if not paths:
-        raise ValueError(f"{index.parent}: this data set has no rows; save one that has.")
+        raise ValueError(f"{index.parent}: this saved data set has no rows. Give a data set with at least one row.")
     if absent := [path for path in paths if not path.exists()]:
-        raise ValueError(f"{index}: it lists {absent[0].name}, which is missing; copy the whole folder.")
+        raise ValueError(
+            f"{index}: it lists {absent[0].name}, which is missing. Copy the whole folder of the saved data set."
+        )
     return paths
 
 
@@ -104,10 +110,13 @@ def read(files: Sequence[Path], asked: Asked, read_file: Callable[[Path, Asked],
 def _check_alike(first: Cells, other: Cells, asked: Asked) -> None:
     both = f"{first.where} and {other.where}"
     if odd := ({*first.frame} ^ {*other.frame}) - {*asked.optional}:
-        raise ValueError(f"{both}: only one has the column {min(odd, key=str)!r}; give all files the same columns.")
+        raise ValueError(f"{both}: only one has the column {min(odd, key=str)!r}. Give all files the same columns.")
     for name in first.frame:
         if first.class_names.get(name) != other.class_names.get(name):
-            raise ValueError(f"{both}: they name other classes of {name!r}; save both with the same ClassLabel.")
+            raise ValueError(
+                f"{both}: these files have different class names for the column {name!r}. Save both with the same "
+                "ClassLabel feature."
+            )
 
 
 def _joined(shards: Sequence[Cells]) -> Any:

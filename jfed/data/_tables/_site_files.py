@@ -62,7 +62,8 @@ def splits_of(source: Any) -> dict[str, Files]:
         files = {str(name): _files.located(source[name]) for name in sorted(source, key=str)}
         if absent := [site for site, file in files.items() if not file.exists()]:
             raise ValueError(
-                f"site {absent[0]!r}: there is no file {files[absent[0]]}; give its path from the current folder."
+                f"site {absent[0]!r}: there is no file {files[absent[0]]}. Give a path that is absolute, or relative "
+                "to the current folder."
             )
         by_split = {_splits.split_of(Path(name)): [file] for name, file in files.items() if not _without_split(name)}
         are_splits = len(by_split) == len(files) and "train" in by_split
@@ -70,22 +71,34 @@ def splits_of(source: Any) -> dict[str, Files]:
     folder = _files.located(source)
     splits = _splits.by_names(folder, tables_in(folder))
     if splits.others:
-        raise ValueError(f"{splits.others[0]}: the tables beside it are named for training or test. Name it so too.")
+        raise ValueError(
+            f"{splits.others[0]}: its name does not say which split it belongs to, although the names of the other "
+            "tables do. Add _train or _test to its name, or move it out of the folder."
+        )
     return {split: _by_site(own) for split, own in splits._asdict().items() if own}
 
 
 def _by_site(files: Sequence[Path]) -> Files:
     if _splits.are_shards(files):
         if absent := _splits.missing(files):
-            raise ValueError(f"{absent}: this shard is missing; copy it, or give the files as a dict by site.")
-        messages.note(f"{files[0]} and {len(files) - 1} more are read as one table. For sites, give a dict by name.")
+            raise ValueError(
+                f"{absent}: this shard is missing from the numbered files of one table. Copy it into the folder. If "
+                "each file is a separate site, give a dict from site names to files."
+            )
+        messages.note(
+            f"{files[0]} and {len(files) - 1} more files are read as shards of one table. If each file is a separate "
+            "site, give a dict from site names to files."
+        )
         return list(files)
     names = [_without_split(_TABLE.sub(r"\1", file.name)) for file in files]
     if names == [""]:
         return list(files)
     for name, file in zip(names, files, strict=True):
         if not name or names.count(name) > 1:
-            raise ValueError(f"{file}: each table of a folder needs the name of its own site. Rename or move it.")
+            raise ValueError(
+                f"{file}: each table in the folder is one site, but this file's name gives no site name, or the same "
+                "one as another file. Rename the file after its site, or move it out of the folder."
+            )
     return dict(sorted(zip(names, files, strict=True)))
 
 

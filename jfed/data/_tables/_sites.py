@@ -83,17 +83,21 @@ def rules_of(summaries: Mapping[str, Summary]) -> Rules:
         for key in ("label", "missing"):
             if own[key] != first[key]:
                 raise ValueError(
-                    f"site {site!r} has {key}={own[key]!r}, and site {first_site!r} has {first[key]!r}. Give all one."
+                    f"site {site!r} has {key}={own[key]!r}, but site {first_site!r} has {key}={first[key]!r}. Give all "
+                    f"sites the same {key}=."
                 )
     if nowhere := set.intersection(*({*own["absent"]} for own in summaries.values())):
-        raise ValueError(f"{_WHERE}: none has the column {min(nowhere)!r} of leave_out. Check its name.")
+        raise ValueError(
+            f"{_WHERE}: none has the column {min(nowhere)!r} that leave_out names. Correct the name, or remove it from "
+            "leave_out."
+        )
     by_site = {site: {one["name"]: one for one in own["columns"]} for site, own in summaries.items()}
     for name in dict.fromkeys(name for columns in by_site.values() for name in columns):
         if lacking := [site for site, columns in by_site.items() if name not in columns]:
             having = next(site for site in by_site if site not in lacking)
             raise ValueError(
-                f"site {lacking[0]!r} lacks the column {name!r}, which site {having!r} has. Write its name alike, add "
-                "it with empty cells, or name it in leave_out."
+                f"site {lacking[0]!r} lacks the column {name!r}, which site {having!r} has. Spell the column's name "
+                "the same at all sites, add it as an empty column, or name it in leave_out."
             )
     names, rows = list(by_site[first_site]), sum(own["rows"] for own in summaries.values())
     learned = {name: _learned(name, {site: own[name] for site, own in by_site.items()}) for name in names}
@@ -102,7 +106,10 @@ def rules_of(summaries: Mapping[str, Summary]) -> Rules:
             _names.check_count(_WHERE, name, words)
         if isinstance(words, list) and name not in first["words"] and _names.are_no_categories(words, rows):
             found = _names.no_plain_numbers(_WHERE, name, words)
-            raise ValueError(f"{found}; save them as such, or name the column in words= or leave_out=.")
+            raise ValueError(
+                f"{found}. Save them as plain numbers, or name the column in words= to read it as categories, or in "
+                "leave_out= to drop it."
+            )
     incomplete = [name for name in names if any(own[name]["gaps"] for own in by_site.values())]
     return Rules(first["label"], None, {"x": names}, learned, incomplete, _words_of_labels(summaries), first["missing"])
 
@@ -120,7 +127,10 @@ def joined(tables: Mapping[str, Table]) -> Table:
     first, *_ = tables.values()
     if unlabelled := [site for site, own in tables.items() if "y" not in own.examples]:
         assert first.rules is not None
-        raise ValueError(f"site {unlabelled[0]!r} lacks the column {first.rules.label!r} of labels. Add it.")
+        raise ValueError(
+            f"site {unlabelled[0]!r} lacks the column {first.rules.label!r}, which contains the labels. Add this "
+            "column to the site's table."
+        )
     examples = {leaf: np.concatenate([own.examples[leaf] for own in tables.values()]) for leaf in first.examples}
     if examples["y"].dtype.kind == "f":  # whole numbers at one site, beside fractions at another
         examples["y"] = examples["y"].astype(np.float32)
@@ -170,8 +180,8 @@ def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
             other, other_site = spelled.setdefault(_cells.folded(_spellings.normal(word)), (word, site))
             if _spellings.normal(other) != _spellings.normal(word):
                 raise ValueError(
-                    f"site {site!r} has {word!r} in the column {name!r}, and site {other_site!r} has {other!r}. Write "
-                    "them alike if they mean the same."
+                    f"site {site!r} has {word!r} in the column {name!r}, and site {other_site!r} has {other!r}. Use "
+                    "one spelling at all sites if they mean the same, or else clearly different names."
                 )
     return sorted(word for word, _ in spelled.values())
 
@@ -179,6 +189,7 @@ def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
 def _mixed(name: str, with_numbers: str, words: Mapping[str, Sequence[str]]) -> ValueError:
     site = max(words, key=lambda site: len(words[site]))
     return ValueError(
-        f"site {with_numbers!r} has numbers in the column {name!r}, and site {site!r} has words such as "
-        f"{_validate.shown(list(words[site][:3]))}. Write them alike, or name the column in words or leave_out."
+        f"site {with_numbers!r} has numbers in the column {name!r}, and site {site!r} has text such as "
+        f"{_validate.shown(list(words[site][:3]))}. Use the same type at all sites, or name the column in words= to "
+        "read it as categories, or in leave_out= to drop it."
     )

@@ -65,13 +65,15 @@ def read(path: Path, bounds: Bounds) -> Rows:
     parser()
     most_bytes = max(_limits.TABLE.size, _limits.BYTES_PER_BYTE * path.stat().st_size)
     if not path.is_file():
-        raise ValueError(f"{path}: is a folder or a pipe; name one file on a disk.")
+        raise ValueError(f"{path}: this is a folder or a pipe, not a regular file. Give the path of one LIBSVM file.")
     with _files.unpacked(path, most_bytes) as plain:  # once for both passes, since bzip2 is as slow as parsing
         _check_size(path, plain)
         with opened(plain) as file:
             parts = [_parse(path, start, block, bounds) for start, block in _blocks(path, file)]
     if not any(len(y) for _, y in parts):
-        raise ValueError(f"{path}: it has no rows; fetch or write it again.")
+        raise ValueError(
+            f"{path}: it has no rows. Download the file again, or give a LIBSVM file with at least one row."
+        )
     return sparse.vstack([x for x, _ in parts], format="csr"), np.concatenate([y for _, y in parts])
 
 
@@ -99,7 +101,10 @@ def _blocks(path: Path, file: TextIO) -> Iterator[tuple[int, str]]:
         yield start, block
         if not block.endswith("\n"):
             last = start + block.count("\n")
-            messages.note(f"{path}: line {last} has no line end. If the file was cut short there, fetch it again.")
+            messages.note(
+                f"{path}: line {last} does not end with a line break, so the file may be cut short. If it is, download "
+                "it again."
+            )
 
 
 def _parse(path: Path, start: int, block: str, bounds: Bounds) -> Rows:
@@ -128,12 +133,12 @@ def _strict_line(line: str, bounds: Bounds) -> str:
     if not row:
         return ""
     if any("\0" in field or "\ufffd" in field for field in row):
-        raise ValueError("it has bytes that are no text; fetch the file again, or save it as text in UTF-8")
+        raise ValueError("it has bytes that are not text. Download the file again, or save it as UTF-8 text")
     label, values = _label(row), {}
     for pair in row[1:]:
         index, value = _pair(pair, bounds)
         if index in values:
-            raise ValueError(f"index {index} occurs twice; keep one of its values, or add them up")
+            raise ValueError(f"index {index} occurs twice in this row. Keep one of its values, or add them up")
         values[index] = value
     return " ".join([str(label), *(f"{index}:{values[index]}" for index in sorted(values))])
 
@@ -141,17 +146,20 @@ def _strict_line(line: str, bounds: Bounds) -> str:
 def _label(row: list[str]) -> float:
     label, line = row[0], " ".join(row)
     if label.startswith("<"):
-        raise ValueError(f"{shown(line)} is HTML or XML; download the raw file instead of its web page")
+        raise ValueError(f"{shown(line)} is HTML or XML. Download the raw file instead of its web page")
     if ":" not in line and (len(row) > 1 or not _is_number(label)):
-        fix = "delete the line if it is a header or cut short, or read a table such as a CSV file with read_table"
-        raise ValueError(f"{shown(line)} has no index:value pairs; {fix}")
+        fix = "Delete the line if it is a header or is cut short. If the file is a table such as CSV, use read_table"
+        raise ValueError(f"{shown(line)} has no index:value pairs. {fix}")
     if _PAIR.fullmatch(label):
         raise ValueError(f"it starts with {shown(label)} instead of a label; {_FORM}")
     if ":" in label:
-        raise ValueError(f"{shown(label)} is no label; {_FORM} with spaces, or read a table with read_table")
+        raise ValueError(
+            f"{shown(label)} is not a label; {_FORM} with spaces between the entries, or use read_table if the file is "
+            "a table"
+        )
     if _WITH_COMMAS.fullmatch(label):
-        fix = "keep one label in each row, and write decimals with a point"
-        raise ValueError(f"the label {shown(label)} is multilabel or has a decimal comma; {fix}")
+        fix = "Keep one label in each row, and write decimals with a point"
+        raise ValueError(f"the label {shown(label)} is a multilabel list or has a decimal comma. {fix}")
     return _number(label, "the label", "write each label as a number without quotes, or delete the line")
 
 
@@ -160,26 +168,30 @@ def _pair(pair: str, bounds: Bounds) -> tuple[int, float]:
         raise ValueError(f"{shown(pair)} has several colons; give each index one value, and put a space between pairs")
     match = _PAIR.fullmatch(pair)
     if not match or not match[2]:
-        fix = f"{_FORM} with whole indices, or fetch the file again if it is cut short"
-        raise ValueError(f"{shown(pair)} is no index:value pair; {fix}")
+        fix = f"{_FORM} with integer indices, or download the file again if it is cut short"
+        raise ValueError(f"{shown(pair)} is not an index:value pair; {fix}")
     index, value = int(match[1]), match[2]
     if index < 0:
-        raise ValueError(f"index {index} is negative; number the features from 1")
+        raise ValueError(f"the feature index {index} is negative. Number the features from 1")
     if index < bounds.lowest:
         raise ValueError(f"index {index} is below the first index, {bounds.lowest}; {bounds.fix_below}")
     if index > bounds.highest:
         raise ValueError(f"index {index} is above {bounds.highest:,}, which is the limit; {bounds.fix_above}")
     if "," in value:
         raise ValueError(f"{shown(pair)} has a comma; write decimals with a point, and separate pairs by spaces only")
-    return index, _number(value, f"feature {index}", "write a number, or delete the pair to make it 0")
+    return index, _number(
+        value, f"feature {index}", "write a number, or delete the index:value pair, which makes the feature 0"
+    )
 
 
 def _number(text: str, what: str, fix: str) -> float:
     number = float(text) if _is_number(text) else math.nan
     if not math.isfinite(number):
-        raise ValueError(f"{what} is {shown(text)}, which is no finite number; {fix}")
+        raise ValueError(f"{what} is {shown(text)}, which is not a finite number; {fix}")
     if abs(number) > _LARGEST:
-        raise ValueError(f"{what} is {shown(text)}, beyond float32's limit of {_LARGEST:.1e}; rescale it")
+        raise ValueError(
+            f"{what} is {shown(text)}, which is beyond float32's limit of {_LARGEST:.1e}. Scale the values down"
+        )
     return number
 
 

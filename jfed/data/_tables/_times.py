@@ -62,7 +62,7 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
         plain, times = times, _of_numbers(cells, column, numbers, times, owner)
     if not np.isfinite(times).all():
         raise cells.error(
-            column, ~np.isfinite(times), ", which is no time or has two readings. Write it as in 2024-12-31 23:59."
+            column, ~np.isfinite(times), ", which is not a time or is ambiguous. Write times as in 2024-12-31 23:59."
         )
     if are_series:
         _check_steps(cells, column, times, owner)
@@ -93,26 +93,31 @@ def _of_numbers(cells: _cells.Cells, column: str, written: Any, plain: np.ndarra
     values[place] = plain
     reading = _numeric_dates.reading_of(different.tolist(), values)
     as_dates = "Write dates as in 2024-12 or 2024-12-31"
-    fix = f"{as_dates}, or sort the rows and give split='time' and leave_out={column!r} in place of time"
+    fix = f"{as_dates}. Or sort the rows yourself, and replace time= with split='time' and leave_out={column!r}"
     if reading.doubt:
-        found = f"{cells.where}: {column!r} has values like {different[-1]}, which can be read as {reading.name}"
+        found = (
+            f"{cells.where}: the column {column!r} has values like {different[-1]}, which can be read as {reading.name}"
+        )
         if not (reading.allows_plain and _numeric_dates.is_sorted(values)):
             raise ValueError(f"{found}, {reading.doubt}. {fix}.")
-        messages.warn(messages.DoubtfulData, f"{found}, {reading.doubt}; they are ordered as plain numbers", fix)
+        messages.warn(messages.DoubtfulData, f"{found}, {reading.doubt}. The values are ordered as plain numbers", fix)
         return plain
     if reading.times is not values:
-        messages.note(f"{cells.where}: {column!r} is read as {reading.name}.")
+        messages.note(f"{cells.where}: the numbers in the time column {column!r} are read as {reading.name}.")
     lost = _numeric_dates.lost_octobers(plain, owner)
     if lost.any() and len({*map(len, different)}) == 1:
-        raise cells.error(column, lost, f", which may be January or October. {fix}.")
+        raise cells.error(
+            column, lost, f", which may be January or October, since spreadsheets shorten .10 to .1. {fix}."
+        )
     times = reading.times[place].astype(float)
     rows = np.flatnonzero(owner == np.bincount(owner).argmax())
     rows = rows[np.sort(np.unique(plain[rows], return_index=True)[1])]  # the largest client's first with each value
     if _numeric_dates.has_interleaved_runs(plain[rows], times[rows]):
         messages.warn(
             messages.DoubtfulData,
-            f"{cells.where}: {column!r} rises in regular runs, which its order as {reading.name} interleaves",
-            f"{as_dates}, or sort the rows by this column if that order is right",
+            f"{cells.where}: the column {column!r} rises in several regular runs, as dates in an unknown format would, "
+            f"and sorting its values as {reading.name} mixes these runs",
+            f"{as_dates}. If the values are read correctly, sort the rows by this column to silence this warning",
         )
     return times
 
@@ -137,12 +142,16 @@ def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.
     steps = np.full(len(times), np.nan)
     steps[order[1:]] = np.where(np.diff(owner[order]) == 0, np.diff(times[order]), np.nan)
     if np.any(steps == 0):
-        fix = "Name the column that tells the series apart as --client, or remove one of the rows"
-        raise cells.error(column, steps == 0, f", which its series has twice. {fix}.")
+        fix = (
+            "If the table has several series, give the column that identifies them as --client. Otherwise "
+            "remove one of the two rows"
+        )
+        raise cells.error(column, steps == 0, f", and this time occurs twice in the same series. {fix}.")
     is_late = steps > 1.5 * np.nanmedian(np.append(steps, np.inf))  # months differ by less
     if is_late.any():
         messages.warn(
             messages.DoubtfulData,
-            f"{cells.describe(column, is_late)}, after missing time steps, and windows span such gaps",
-            "Fill in the rows if the gaps matter",
+            f"{cells.describe(column, is_late)}, which comes after missing time steps, so some windows of the series "
+            "skip over time",
+            "Add rows for the missing time steps if the windows must be evenly spaced",
         )

@@ -20,7 +20,7 @@ _ROWS = 2**20  # Excel's own limit
 _ERRORS = ("#NULL!", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#N/A", "#SPILL!", "#CALC!")
 _DAMAGE = (OSError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error, ElementTree.ParseError, *_files.MISFIT)
 _CONTROL = re.compile(r"_x(00[01][0-9A-F])_")  # how Excel stores a carriage return and other control characters
-_AS_CSV = "save the table alone as .csv"
+_AS_CSV = "save only the sheet that you need as a .csv file"
 
 
 def read(path: Path, asked: Asked, form: Format) -> Cells:
@@ -35,7 +35,7 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
         with _undamaged(path):
             book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
         titles = [sheet.title for sheet in book.worksheets]
-        fix = f"; the workbook has the sheets {', '.join(map(repr, titles))}: give one as sheet="
+        fix = f". The workbook has the sheets {', '.join(map(repr, titles))}, so choose the right one with sheet="
         title = titles[int(form.sheet)] if form.sheet in range(-len(titles), len(titles)) else form.sheet
         if title not in titles:
             raise ValueError(f"{path}: there is no sheet {title!r}{fix}.")
@@ -46,7 +46,8 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
         header, below = asked.header(path, sample, form.column_names, fix)
         if form.column_names is not None and len(header) < width:
             raise ValueError(
-                f"{path}: it has {width} columns, and column_names= names {len(header)}; name all of them."
+                f"{path}: it has {width} columns, but column_names= has only {len(header)} names. Give a name for "
+                "every column."
             )
         places = asked.places(path, header + [""] * (width - len(header)))
         places = {i: name for i, name in places.items() if name or i in filled}
@@ -66,7 +67,10 @@ def _undamaged(path: Path) -> Iterator[None]:
     try:
         yield
     except _DAMAGE as error:
-        raise ValueError(f"{path}: this is no whole workbook; unpack it, or save it as .xlsx or .csv.") from error
+        raise ValueError(
+            f"{path}: this is a ZIP archive or a damaged Excel workbook. Unpack it if it is an archive, or else save "
+            "it as .xlsx or .csv again."
+        ) from error
 
 
 def _unpacked(path: Path) -> Iterator[bytes]:
@@ -104,10 +108,10 @@ def _text(cell: Any) -> Any:
 
 def _check_errors(cells: Cells, places: Mapping[int, str], asked: Asked) -> None:
     errors = [error for error in _ERRORS if error not in asked.missing]
-    fix = "delete its row" if asked.texts else "add this to missing="
+    fix = "delete its row" if asked.texts else "add this error value to missing="
     for name in places.values():
         for row in np.flatnonzero(cells.frame[name].isin(errors)):
-            cause = f"since Excel shows {cells.frame[name].iloc[row]}; mend the cell, or {fix}"
+            cause = f"since Excel shows {cells.frame[name].iloc[row]} there. Correct the cell, or {fix}"
             raise ValueError(f"{cells.place(int(row))}: {name!r} is missing, {cause}.")
 
 
@@ -121,9 +125,12 @@ def _check_missing(cells: Cells, places: Mapping[int, str], sheet: Any) -> None:
         for i in (i for i in missing if left <= i + 1 <= right):
             first = top + 1 if is_merged and i + 1 == left else top  # the corner holds the value of merged cells
             for line in missing[i][missing[i].slice_indexer(first, bottom)]:
-                cause = "a formula without its value; open the file in Excel and save it"
+                cause = (
+                    "since the cell has a formula without its value. Open the file in Excel and save it, so that "
+                    "the value is stored"
+                )
                 if is_merged:
-                    cause = "since cells are merged; give each row its value"
+                    cause = "since cells are merged. Unmerge the cells, and write the value in each row"
                 raise ValueError(f"{cells.where}, line {line}: {places[i]!r} is missing, {cause}.")
 
 

@@ -29,7 +29,7 @@ def check_features(where: Any, nodes: int, features: int) -> None:
 
 def check_edges(where: Any, count: int) -> None:
     """Refuses too long a list of edges."""
-    _limits.check(where, count, EDGES, "edges", "list each edge once, or take a subgraph")
+    _limits.check(where, count, EDGES, "edges", "list each edge only once, or use a smaller subgraph")
 
 
 def is_a(value: Any, module: str, *classes: str) -> bool:
@@ -49,17 +49,22 @@ def array(where: Any, name: str, value: Any) -> np.ndarray:
     try:
         return _torch.array(value) if _torch.is_a(value, "Tensor") else np.asarray(value)
     except ValueError as error:
-        raise ValueError(f"{where}: the rows of {name} differ in length; give all the same length.") from error
+        raise ValueError(f"{where}: the rows of {name} differ in length. Give all rows the same length.") from error
 
 
 def indices(where: Any, name: str, values: np.ndarray, count: int, first: int = 0) -> np.ndarray:
     """Checks that values are among `count` integers from `first` on, and returns them as int32 from 0."""
     if values.dtype.kind not in "iuf" or values.dtype.kind == "f" and (values != np.round(values)).any():
-        raise ValueError(f"{where}: {name} has values that are no integers; give row numbers from {first}.")
+        raise ValueError(
+            f"{where}: {name} has values that are not integers. Give integer indices that count from {first}."
+        )
     for value in (values.min(), values.max()) if values.size else ():
         if not first <= value < first + count:
-            found = f"{name} has {value:.0f}, outside {first} to {first + count - 1}"
-            raise ValueError(f"{where}: {found}; count from {first}, and give every node or graph a row.")
+            found = f"{name} has the value {value:.0f}, outside {first} to {first + count - 1}"
+            raise ValueError(
+                f"{where}: {found}. Indices must count from {first}, and may refer only to nodes, graphs, classes or "
+                "clients that exist."
+            )
     values = values.astype(np.int32, copy=False)
     return values - first if first else values
 

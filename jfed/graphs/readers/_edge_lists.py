@@ -29,7 +29,7 @@ _USUAL = (
 _BINARY = (b"PAR1", b"PK\3\4", b"\xd0\xcf\x11\xe0", b"\xff\xff\xff\xff", b"ARRO")
 _SPREADSHEET_ERROR = r"#(N/A|NV|[A-Z/0]+[!?]|#*[,;])"  # such as #REF!, whose row is a damaged edge and no comment
 _AT_SPACES = _lines.Splitting(r'\s+|"(?=\S)')
-_FIX = "name the two columns by ends="
+_FIX = "name the two columns of node ids with ends="
 
 
 def read(table: Any, given: Sequence[str], ids: set[str], form: _cells.Format) -> _cells.Cells:
@@ -57,15 +57,17 @@ def read(table: Any, given: Sequence[str], ids: set[str], form: _cells.Format) -
     if not given:
         others = [name for name in header if name in unused and _cells.folded(name) not in _USUAL[-1]]
         if places := _named_places(others, ()):
-            found = f"{cells.where}: the edges may also join {[others[i] for i in places]}"
-            messages.warn(messages.DoubtfulData, f"{found}, and not {[first, second]}", _FIX)
+            found = f"{cells.where}: the columns {[others[i] for i in places]} may also be the two ends of the edges"
+            messages.warn(messages.DoubtfulData, f"{found}, but the columns {[first, second]} are used", _FIX)
         has_header = first != "column 1"
         if unused and not has_header:
             _refuse_row_numbers(cells)
-        remark = "" if has_header else "; there is no header, so the first row is an edge"
+        remark = "" if has_header else ". The file has no header, so the first row is read as an edge"
         if not has_header and cells.separator == "," and [*map(_names.word, cells.frame.iloc[0])] == ["0", "1"]:
-            remark += " (if 0,1 is the header that pandas wrote, give ends=['0', '1'])"
-        messages.note(f"{cells.where}: the edges join {first!r} and {second!r}{remark}.")
+            remark += " (if its first row 0,1 is a header that pandas wrote, give ends=['0', '1'])"
+        messages.note(
+            f"{cells.where}: the two ends of each edge are read from the columns {first!r} and {second!r}{remark}."
+        )
     _common.note_unused(cells.where, unused)
     return cells
 
@@ -86,7 +88,9 @@ def _places(where: Any, header: list[str], given: Sequence[str]) -> list[int]:
         return places
     named = [i for i, name in enumerate(header) if name]
     if given or len(named) < 2 or len(named) > 2 and header[named[0]] != "column 1":
-        raise ValueError(f"{where}: its columns are {header!r:.200}; {_FIX}.")
+        raise ValueError(
+            f"{where}: the two ends of the edges were not found among the columns {header!r:.200}; {_FIX}."
+        )
     return named[:2]
 
 
@@ -100,7 +104,7 @@ def _header(where: Any, rows: list[list[str]], given: Sequence[str], ids: set[st
             break
     top = next((i for i, row in enumerate(rows) if any(row)), None)
     if top is None:
-        raise ValueError(f"{where}: it has no edges; export the table again.")
+        raise ValueError(f"{where}: it has no edges. Give a table with the ids of two nodes in each row.")
     row = rows[top]
     filled = [cell for cell in row if cell]
     if row[:3] == ["", "0", "1"] and all(below and below[0] for below in rows[top + 1 :]):  # pandas' default names
@@ -110,8 +114,11 @@ def _header(where: Any, rows: list[list[str]], given: Sequence[str], ids: set[st
         numbers = itertools.count(1)
         return [f"column {next(numbers)}" if used else "" for used in is_used], top
     if not all(map(_cells.is_number, ids)):
-        fix = f"if it is the header, {_FIX}, else add its nodes, or use a separator that no id has"
-        raise ValueError(f"{where}: its first row {filled!r:.200} names no known node; {fix}.")
+        fix = (
+            f"If that row is the header, {_FIX}. Otherwise add its nodes to the table of nodes, or use a "
+            "separator that occurs in no id"
+        )
+        raise ValueError(f"{where}: its first row {filled!r:.200} names no known node. {fix}.")
     return row, top + 1
 
 
@@ -119,7 +126,10 @@ def _refuse_row_numbers(cells: _cells.Cells) -> None:
     start = [*map(_names.word, cells.frame["source"].iloc[: _cells.TOP])]
     counted = [*map(str, range(len(start) + 1))]
     if len(start) > 2 and start in (counted[:-1], counted[1:]):
-        raise ValueError(f"{cells.where}: its first column may number the rows; {_FIX}, such as 'column 2'.")
+        raise ValueError(
+            f"{cells.where}: its first column may only number the rows, instead of naming nodes; {_FIX}, such as "
+            "ends=['column 2', 'column 3']."
+        )
 
 
 @contextlib.contextmanager
@@ -137,7 +147,10 @@ def _as_table(table: Any, ids: set[str], form: _cells.Format) -> Iterator[tuple[
     with _encodings.opened(path, encoding) as text:
         start = text.read(_limits.BLOCK)
     if start.startswith("%%MatrixMarket"):
-        raise ValueError(f"{path}: this is a Matrix Market file; give scipy.io.mmread(path) to from_arrays.")
+        raise ValueError(
+            f"{path}: this is a Matrix Market file, not a table of edges. Read it with scipy.io.mmread(path), and pass "
+            "the result as the edges of graphs.from_arrays."
+        )
     lines = [line for line in start.splitlines() if line.strip()]
     rows = [_without_dict(line) for line in lines if not is_comment(line)]
     if not any(sign in row for sign in form.separator or "" for row in rows):  # it may be that of the nodes alone

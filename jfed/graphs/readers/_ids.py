@@ -24,14 +24,16 @@ class Column(NamedTuple):
 
 def column(cells: _cells.Cells, name: str) -> Column:
     """Reads a column of ids, and refuses empty cells and floats that have lost digits."""
-    place, found = _cells.distinct(cells, name, "give each row one id")
+    place, found = _cells.distinct(cells, name, "write one id in each row of this column")
     exact = 2**24 if getattr(cells.frame[name].dtype, "itemsize", 8) == 4 else 2**53
     if rounded := [i for i, cell in enumerate(found) if isinstance(cell, float) and abs(cell) >= exact]:
-        raise cells.error(name, np.isin(place, rounded), ", a float that may have lost digits; store ids as text.")
+        raise cells.error(
+            name, np.isin(place, rounded), ", a float so large that it may have lost digits. Store the ids as text."
+        )
     distinct = [_names.word(cell) for cell in found]
     is_empty = np.array([not word for word in [*distinct, ""]])[place]
     if is_empty.any():
-        raise cells.error(name, is_empty, "; fill in the id, or delete the row.")
+        raise cells.error(name, is_empty, ". Fill in the id, or delete the row.")
     return Column(distinct, place)
 
 

@@ -40,9 +40,14 @@ def numbers(path: Path, dtype: Any, *, rows: int | None = None, columns: int | N
                 raise
         matrix = matrix.astype(dtype)
     if rows not in (None, len(matrix)):
-        raise ValueError(f"{path}: it has {len(matrix):,} rows, and needs {rows:,}; fetch the set again.")
+        raise ValueError(
+            f"{path}: it has {len(matrix):,} rows, but the data set needs {rows:,} there. Download the data set again."
+        )
     if columns not in (None, matrix.shape[1]):
-        raise ValueError(f"{path}: it has {matrix.shape[1]} columns; save it with {columns}.")
+        raise ValueError(
+            f"{path}: it has {matrix.shape[1]} columns, but this format needs {columns}. Correct the file, or download "
+            "the data set again."
+        )
     return matrix
 
 
@@ -50,7 +55,7 @@ def numbers(path: Path, dtype: Any, *, rows: int | None = None, columns: int | N
 def lines_of(path: Path) -> Iterator[Iterator[str]]:
     """Opens a file of numbers, and gives its lines that are not empty."""
     if not path.is_file():
-        raise ValueError(f"{path}: the file is missing; fetch the set again.")
+        raise ValueError(f"{path}: the file is missing. Download the data set again.")
     _check_size(path)
     with _encodings.opened(path, _encodings.detect(path, None)) as file:
         blocks = (block.splitlines() for _, block in _lines.blocks(path, file, _NUMBERS))
@@ -70,7 +75,10 @@ def _matrix(path: Path, dtype: Any, columns_if_empty: int) -> np.ndarray:
         except (_files.Unusable, UnicodeDecodeError):
             raise
         except ValueError as error:
-            raise NoMatrix(f"{path}: it is no matrix of numbers ({error!s:.70}); fetch the set again.") from error
+            raise NoMatrix(
+                f"{path}: it is not a matrix of numbers ({error!s:.70}). Correct the file, or download the data set "
+                "again."
+            ) from error
 
 
 def _check_size(path: Path) -> None:
@@ -78,6 +86,6 @@ def _check_size(path: Path) -> None:
     with _files.opened(path) as file:
         while block := file.read(_limits.BLOCK):
             size, lines, commas = size + len(block), lines + block.count(b"\n"), commas + block.count(b",")
-            _limits.check(path, size, _files.MOST_UNPACKED, "bytes", "take a subgraph")
-            _limits.check(path, lines, _common.EDGES, "lines", "take a subgraph")
-            _limits.check(path, lines + commas, _common.VALUES, "numbers", "take a subgraph")
+            _limits.check(path, size, _files.MOST_UNPACKED, "bytes", "use a smaller subgraph")
+            _limits.check(path, lines, _common.EDGES, "lines", "use a smaller subgraph")
+            _limits.check(path, lines + commas, _common.VALUES, "numbers", "use a smaller subgraph")

@@ -28,7 +28,8 @@ def read(indicator: Path, label: int | str | None) -> Graph:
         y = _target(file("graph_attributes"), label)
     else:
         raise ValueError(
-            f"{folder}: it has nothing to predict; add {name}_graph_labels.txt, with a line for each graph."
+            f"{folder}: this data set has no graph labels or targets to predict. Add the file {name}_graph_labels.txt, "
+            "with one line for each graph."
         )
     graph_of = _common.indices(folder, indicator.name, numbers(indicator, np.int64, columns=1), len(y), first=1)
     y, graph_of = _without_empty_graphs(folder, y, graph_of)
@@ -55,11 +56,17 @@ def _target(path: Path, label: int | str | None) -> np.ndarray:
     targets = numbers(path, np.float64)
     count = targets.shape[1]
     if label is None and count > 1:
-        raise _files.Unusable(f"{path}: each graph has {count} targets; choose one by label=, from 0 to {count - 1}.")
+        raise _files.Unusable(
+            f"{path}: each graph has {count} targets. Choose one with label=, a column number from 0 to {count - 1}."
+        )
     column = "0" if label is None else str(label)
     if not column.isdecimal() or int(column) >= count:
-        fix = f"give a number from 0 to {count - 1}" if count > 1 else "it has only one, so leave it out"
-        raise _files.Unusable(f"{path}: label={label!r:.40} is none of its columns; {fix}.")
+        fix = (
+            f"Give a column number from 0 to {count - 1}"
+            if count > 1
+            else "The file has only one column, so remove label="
+        )
+        raise _files.Unusable(f"{path}: label={label!r:.40} is not a column of this file. {fix}.")
     return targets[:, int(column)]
 
 
@@ -81,7 +88,10 @@ def _node_labels(path: Path, nodes: int) -> np.ndarray:
             labels = [_first_and_last(line) for line in lines]
         if len(labels) != nodes or None in labels:
             raise
-    messages.note(f"{path}: the set is temporal; each node has its first and its last label, and times are not used.")
+    messages.note(
+        f"{path}: the node labels change over time. The first and the last label of each node are used as its "
+        "features, and the times are ignored."
+    )
     return np.array(labels, np.int64)
 
 

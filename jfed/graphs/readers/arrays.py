@@ -108,7 +108,9 @@ def build(
         graph_of = _common.indices(where, "graph_of", _column(where, "graph_of", graph_of), len(y))
     nodes = len(y if graph_of is None else graph_of)
     if len(names) not in (0, nodes):
-        raise ValueError(f"{where}: there are {len(names):,} names for {nodes:,} nodes; give each node one.")
+        raise ValueError(
+            f"{where}: there are {len(names):,} names for {nodes:,} nodes. Give exactly one name for each node."
+        )
     x = None if x is None else _features(where, x, nodes)
     edges = _pairs(where, edges, nodes)
     parts = _split(where, split or {}, len(y))
@@ -131,41 +133,54 @@ def build(
         messages.note(f"{where}: {'; '.join(found)}.")
     if x is None or not x.shape[1]:
         x = _common.one_hot(where, np.minimum(degrees, HIGHEST_DEGREE))
-        messages.note(f"{where}: the nodes have no features, and get one-hot degrees up to {x.shape[1] - 1}.")
+        messages.note(
+            f"{where}: the nodes have no features, so their one-hot encoded degrees (0 to {x.shape[1] - 1}) are used "
+            "as features."
+        )
     classes, clients, names = (tuple(map(str, words)) for words in (classes, clients, names))
     return Graph(x, y, edges, graph_of, owner=owner, classes=classes, clients=clients, names=names, **parts)
 
 
-def _column(where: Any, name: str, value: Any, fix: str = "give one of its columns") -> np.ndarray:
+def _column(where: Any, name: str, value: Any, fix: str = "give only one of its columns") -> np.ndarray:
     """An array [N], of one that is [N] or [N, 1]."""
     values = _common.array(where, name, value)
     if not values.ndim:
-        raise ValueError(f"{where}: {name} is {value!r:.40}; give an array or a list.")
+        raise ValueError(f"{where}: {name} is {value!r:.40}, but it must be an array or a list.")
     if values.size != len(values):
-        raise ValueError(f"{where}: {name} has the shape {values.shape}, and needs one value a row; {fix}.")
+        raise ValueError(
+            f"{where}: {name} has the shape {values.shape}, but it must have a single value in each row; {fix}."
+        )
     if values.dtype.kind == "U":  # numpy has spelled any NaN among the words of a list as "nan"
         values = np.array(value, object)
     return values.reshape(-1)
 
 
 def _labels_of(where: Any, y: Any, classes: Sequence[str]) -> tuple[np.ndarray, Sequence[str]]:
-    y = _column(where, "y", y, "give y.argmax(1) for one-hot labels, or one column of multi-label data")
+    y = _column(
+        where, "y", y, "give y.argmax(1) if the labels are one-hot, or a single column if the data are multi-label"
+    )
     is_given = ~_labels.gaps(y)
     if not is_given.any():
-        raise ValueError(f"{where}: there is no label; label at least one example.")
+        raise ValueError(f"{where}: all labels in y are missing. Give a label to at least one example.")
     if y.dtype.kind == "O":
         given = np.array(y[is_given].tolist())
         y = np.zeros(len(y), given.dtype)
         y[is_given] = given
     if y.dtype.kind not in "biuf":
         if len(classes):
-            raise ValueError(f"{where}: y names its classes already; leave out classes=.")
+            raise ValueError(f"{where}: y already contains the names of the classes. Remove classes=.")
         return _common.numbered(y, is_given)
     if y.dtype.kind == "f" and not len(classes):
         if (np.abs(y) > np.finfo(np.float32).max).any():
-            raise ValueError(f"{where}: y has a value that is infinite in float32; write NaN for no label.")
+            raise ValueError(
+                f"{where}: y has a value that is infinite in float32. Scale the targets down, or write NaN for a "
+                "missing label."
+            )
         if (y[is_given] % 1 == 0).all():
-            messages.note(f"{where}: the labels are floats, so they are regression targets; classes are integers.")
+            messages.note(
+                f"{where}: the labels are floats, so they are used as regression targets. For classification, give "
+                "them as integers."
+            )
         return np.where(is_given, y, np.nan).astype(np.float32), ()
     if not len(classes) and y.dtype.kind == "i":
         if names := _classes.signed(_common.numbered(y, is_given)[1]):
@@ -180,18 +195,29 @@ def _labels_of(where: Any, y: Any, classes: Sequence[str]) -> tuple[np.ndarray, 
 def _features(where: Any, x: Any, nodes: int) -> np.ndarray:
     x = x if hasattr(x, "shape") else _common.array(where, "x", x)
     if len(x.shape) not in (1, 2) or x.shape[0] != nodes:
-        fix = "give each node a row and a label (-1 for none), or give graph_of for labels of whole graphs"
-        raise ValueError(f"{where}: x has the shape {tuple(x.shape)}, and must be ({nodes}, features); {fix}.")
+        fix = (
+            "Give each node one row in x and one label in y (-1 if it has none), or give graph_of= if y "
+            "labels whole graphs"
+        )
+        raise ValueError(
+            f"{where}: x has the shape {tuple(x.shape)}, but must have the shape ({nodes}, features). {fix}."
+        )
     _common.check_features(where, nodes, x.shape[1] if len(x.shape) == 2 else 1)
     try:
         with np.errstate(over="ignore"):
             x = _common.array(where, "x", x.astype(np.float32) if _common.is_sparse(x) else x)
             x = np.ascontiguousarray(x, np.float32).reshape(nodes, -1)
     except (TypeError, ValueError) as error:
-        raise ValueError(f"{where}: x has values that are no numbers; encode them, or use read_tables.") from error
+        raise ValueError(
+            f"{where}: x has values that are not numbers. Encode them as numbers, or use graphs.read_tables, which "
+            "encodes text columns."
+        ) from error
     is_finite = np.isfinite(x).all(axis=1)
     if not is_finite.all():
-        raise ValueError(f"{where}: node {is_finite.argmin()} has a NaN or infinite feature; fill in a finite number.")
+        raise ValueError(
+            f"{where}: node {is_finite.argmin()} has a NaN or infinite feature. Replace that value with a finite "
+            "number."
+        )
     return x
 
 
@@ -199,7 +225,10 @@ def _pairs(where: Any, edges: Any, nodes: int) -> np.ndarray:
     """The edges as they are listed, int32 [E, 2]."""
     if _common.is_sparse(edges):
         if edges.shape != (nodes, nodes):
-            raise ValueError(f"{where}: the adjacency matrix has the shape {edges.shape}; make it {nodes, nodes}.")
+            raise ValueError(
+                f"{where}: the adjacency matrix has the shape {edges.shape}, but there are {nodes} nodes. Give a "
+                f"matrix of the shape {nodes, nodes}."
+            )
         _common.check_edges(where, edges.nnz)
         matrix = edges.tocoo()
         if not np.isin(matrix.data, (0, 1)).all():
@@ -209,8 +238,11 @@ def _pairs(where: Any, edges: Any, nodes: int) -> np.ndarray:
     if not edges.size:
         return np.zeros((0, 2), np.int32)
     if edges.ndim != 2 or 2 not in edges.shape:
-        fix = "give pairs [E, 2] without weights, or scipy.sparse.csr_array(adjacency)"
-        raise ValueError(f"{where}: edges has the shape {edges.shape}; {fix}.")
+        fix = (
+            "Give one pair of nodes for each edge, without weights, or pass an adjacency matrix as "
+            "scipy.sparse.csr_array(adjacency)"
+        )
+        raise ValueError(f"{where}: edges has the shape {edges.shape}, not [E, 2] or [2, E]. {fix}.")
     _common.check_edges(where, edges.size // 2)
     return _common.indices(where, "edges", edges if edges.shape[1] == 2 else edges.T, nodes)
 
@@ -250,12 +282,15 @@ def _check_graphs(where: Any, graph_of: np.ndarray, edges: np.ndarray, graphs: i
     sizes = np.bincount(graph_of, minlength=graphs)
     if not sizes.all():
         raise ValueError(
-            f"{where}: graph {sizes.argmin()} has a label but no node; give one label for each graph with nodes."
+            f"{where}: graph {sizes.argmin()} has a label but no nodes. Remove its label, and number the remaining "
+            "graphs from 0 without skipping any."
         )
     crosses = graph_of[edges[:, 0]] != graph_of[edges[:, 1]]
     if crosses.any():
-        fix = "remove it, or number the nodes through all graphs"
-        raise ValueError(f"{where}: the edge {edges[crosses.argmax()].tolist()} joins two graphs; {fix}.")
+        fix = (
+            "Remove this edge, or number the nodes consecutively across all graphs instead of restarting in each graph"
+        )
+        raise ValueError(f"{where}: the edge {edges[crosses.argmax()].tolist()} joins two graphs. {fix}.")
 
 
 def _split(where: Any, split: dict[str, Any], examples: int) -> dict[str, np.ndarray]:
@@ -264,20 +299,27 @@ def _split(where: Any, split: dict[str, Any], examples: int) -> dict[str, np.nda
         shared = np.intersect1d(parts[one], parts[other])
         if len(shared):
             raise ValueError(
-                f"{where}: {one} and {other} overlap, as in example {shared[0]}; give each example one part."
+                f"{where}: the splits {one} and {other} overlap, since both contain example {shared[0]}. Put each "
+                "example in at most one split."
             )
     return parts
 
 
 def _part(where: Any, name: str, part: Any, examples: int) -> np.ndarray:
-    part = _column(where, name, part, "choose one of its splits, as in mask[:, 0]")
+    part = _column(where, name, part, "if it has a column for each of several splits, choose one, as in mask[:, 0]")
     if part.dtype == bool or len(part) == examples > 2 and np.isin(part, (0, 1)).all():
         if len(part) != examples:
-            raise ValueError(f"{where}: the mask {name} has {len(part):,} entries; give it {examples:,}, as y has.")
+            raise ValueError(
+                f"{where}: the mask {name} has {len(part):,} entries, but y has {examples:,}. Give the mask one entry "
+                "for each example."
+            )
         part = np.flatnonzero(part)
     numbers = np.unique(_common.indices(where, name, part, examples))
     if len(numbers) < len(part):
-        raise ValueError(f"{where}: {name} repeats an example; list each once, or give a mask of {examples:,} entries.")
+        raise ValueError(
+            f"{where}: {name} lists an example more than once. List each index only once, or give a boolean mask with "
+            f"{examples:,} entries."
+        )
     return numbers
 
 
@@ -286,7 +328,8 @@ def _owners(where: Any, owner: Any, clients: Sequence[str], examples: int) -> tu
     is_given = ~_labels.gaps(owner)
     if len(owner) != examples or not is_given.all():
         raise ValueError(
-            f"{where}: {is_given.sum():,} owners are given for {examples:,} examples; give each one client."
+            f"{where}: a client is given for {is_given.sum():,} examples, but there are {examples:,} examples. Give "
+            "each example exactly one client."
         )
     if len(clients):
         return _common.indices(where, "owner", owner, len(clients)), clients

@@ -38,14 +38,20 @@ def read(source: Any, /, **options: Any) -> Graph:
     is_npz = isinstance(source, str | os.PathLike) and Path(source).suffix.lower() == ".npz"
     reader = npz.read_npz if is_npz else _reader(source)
     if reader is None:
-        fix = "give an .npz file, a Planetoid, TU or OGB folder, or a table of nodes with edges="
+        fix = (
+            "Give an .npz file, a Planetoid, TU or OGB folder, or a table of nodes together with a table of "
+            "edges as edges="
+        )
         what = source if isinstance(source, str | os.PathLike) else f"read(a {type(source).__name__})"
-        raise ValueError(f"{what}: no graph was found there; {fix}.")
+        raise ValueError(f"{what}: no graph was found there. {fix}.")
     _, *known = inspect.signature(reader).parameters
     unknown = sorted(options.keys() - known)
     if unknown and reader is not _of_folder:
         takes = ", ".join(known) or "no options"
-        raise ValueError(f"{unknown[0]}= does not apply to this graph, whose format takes {takes}; leave it out.")
+        raise ValueError(
+            f"{unknown[0]}= does not apply to this graph, since the reader of its format accepts {takes}. Remove "
+            f"{unknown[0]}=."
+        )
     return reader(source, **options)
 
 
@@ -77,14 +83,22 @@ def _tables(folder: Path, name: str) -> list[Path]:
 def _of_folder(folder: str | os.PathLike, /, **options: Any) -> Graph:
     found = [path for name in ("nodes", "edges") for path in _tables(_files.located(folder), name)]
     if len(found) > 2:
-        raise ValueError(f"{folder}: it has {[path.name for path in found]}; give one table of nodes, and edges=.")
+        raise ValueError(
+            f"{folder}: it has several tables of nodes or of edges, {[path.name for path in found]}. Give the path of "
+            "one table of nodes instead of the folder, and one table of edges as edges=."
+        )
     nodes, edges = found
     return _of_tables(nodes, edges, **options)
 
 
 def _of_tables(nodes: Any, /, edges: Any, label: str | None = None, **options: Any) -> Graph:
     if is_graph(nodes):
-        raise ValueError("edges= applies to a table of nodes, and this source is a whole graph; leave it out.")
+        raise ValueError(
+            "edges= applies only to a table of nodes, but this source is already a complete graph. Remove edges=."
+        )
     if label is None:
-        raise ValueError("read_tables(label=None): name the column of the nodes to predict.")
+        raise ValueError(
+            "read_tables(label=None): the column to predict is not named. Give label= with a column of the table of "
+            "nodes."
+        )
     return tables.read_tables(nodes, edges, label=label, **options)

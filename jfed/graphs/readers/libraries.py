@@ -44,13 +44,19 @@ def from_pyg(data: Any) -> Graph:
     def joined(key: str) -> np.ndarray:
         parts = [np.atleast_1d(_common.array(where, key, graph[key])) for graph in graphs if key in graph]
         if len(parts) < len(graphs) or len({part.shape[1:] for part in parts}) > 1:
-            raise ValueError(f"{where}: the graphs differ in {key}; give it to all, with the same number of columns.")
+            raise ValueError(
+                f"{where}: some graphs lack the attribute {key}, or have it with a different number of columns. Give "
+                "every graph this attribute, with the same number of columns."
+            )
         return np.concatenate(parts)
 
     rows = [math.prod(np.shape(graph.y)[:1]) for graph in graphs]
     are_examples = set(rows) == {1}
     if not are_examples and rows != sizes:
-        raise ValueError(f"{where}: y fits neither nodes nor graphs; give one label for each node, or for each graph.")
+        raise ValueError(
+            f"{where}: the length of y is neither the number of nodes nor 1. Give one label for each node, or one "
+            "label for each graph."
+        )
     edges = [_common.array(where, "edge_index", graph.edge_index).T for graph in graphs]
     split = {part: joined(key) for part, key in _common.split_keys(keys).items() if len(graphs) == 1 or "mask" in key}
     graph_of = np.repeat(np.arange(len(graphs)), sizes) if are_examples else None
@@ -78,7 +84,8 @@ def from_networkx(
     graphs = list(graph_or_list) if is_list else [graph_or_list]
     if not graphs or not all(_common.is_a(graph, "networkx", "Graph") for graph in graphs):
         raise ValueError(
-            f"{where}: this {type(graph_or_list).__name__} is no graph of networkx; give one, or a list of them."
+            f"{where}: this {type(graph_or_list).__name__} is not a networkx graph. Give a networkx graph, or a list "
+            "of such graphs that is not empty."
         )
     _common.check_edges(where, sum(graph.number_of_edges() for graph in graphs))
     ids = [node for graph in graphs for node in graph]
@@ -89,17 +96,18 @@ def from_networkx(
     for option, key in (("label", label), ("client", client)):
         if key is not None and key not in keys:
             raise ValueError(
-                f"{where}({option}={key!r}): the attributes are {sorted(map(str, keys))!r:.200}; name one of them."
+                f"{where}({option}={key!r}): there is no attribute of this name. Give one of the attributes "
+                f"{sorted(map(str, keys))!r:.200}."
             )
     chosen = list((node_keys - {label}) & {"x"}) if features is None else _validate.listed(features)
     if label in chosen and not are_examples:
-        raise ValueError(f"{where}: {label!r} is the label; take it out of features=.")
+        raise ValueError(f"{where}: {label!r} is the label, so it cannot also be a feature. Remove it from features=.")
     x = np.hstack([_attribute(ids, nodes, key) for key in chosen]) if chosen else None
     masks = _common.split_keys(keys)
     if unused := node_keys - {label, client, *chosen, *masks.values()}:
         messages.note(
-            f"{where}: the node attributes {sorted(map(str, unused))!r:.200} are not used; "
-            "graphs.from_networkx(features=) adds them."
+            f"{where}: the node attributes {sorted(map(str, unused))!r:.200} are not used. To use them as features, "
+            "list them in graphs.from_networkx(graph, features=[...])."
         )
     _common.note_unused(
         where, {key for graph in graphs for *_, attributes in graph.edges(data=True) for key in attributes}
@@ -123,15 +131,30 @@ def _first(source: Any) -> Any:
 
 def _check_pyg(graph: Any) -> None:
     if _common.is_a(graph, _PYG, "HeteroData"):
-        raise ValueError("from_pyg: HeteroData has several types of nodes or edges; give data.to_homogeneous().")
+        raise ValueError(
+            "from_pyg: jfed cannot read HeteroData, which has several types of nodes or edges. Pass "
+            "data.to_homogeneous() instead."
+        )
     if not _common.is_a(graph, _PYG, "Data"):
-        raise ValueError(f"from_pyg: a {type(graph).__name__} is no graph of PyG; give a Data, a Batch or a dataset.")
+        raise ValueError(
+            f"from_pyg: a {type(graph).__name__} is not a PyTorch Geometric graph. Give a Data, a Batch, or a dataset "
+            "or list of Data."
+        )
     if graph.edge_index is None:
-        raise ValueError("from_pyg: a graph has no edge_index; set it, or load the data without ToSparseTensor.")
+        raise ValueError(
+            "from_pyg: a graph has no edge_index. Set this attribute, or load the data without the transform "
+            "ToSparseTensor, which removes it."
+        )
     if graph.edge_index.numel() and (graph.edge_index.ndim != 2 or len(graph.edge_index) != 2):
-        raise ValueError(f"from_pyg: edge_index has the shape {tuple(graph.edge_index.shape)}; make it [2, edges].")
+        raise ValueError(
+            f"from_pyg: edge_index has the shape {tuple(graph.edge_index.shape)}, but must have the shape [2, number "
+            "of edges]. Transpose it if each row is an edge."
+        )
     if graph.y is None:
-        raise ValueError("from_pyg: a graph has no labels; set its y.")
+        raise ValueError(
+            "from_pyg: a graph has no labels. Set its attribute y to the labels of its nodes, or to the label of the "
+            "graph."
+        )
 
 
 def _union(where: str, edges: list[np.ndarray], sizes: list[int]) -> np.ndarray:
@@ -153,7 +176,10 @@ def _attribute(ids: list[Any], nodes: list[dict], key: str) -> np.ndarray:
     where, rows = "from_networkx", []
     for node, attributes in zip(ids, nodes, strict=True):
         if key not in attributes:
-            raise ValueError(f"{where}: node {node!r:.60} has no {key!r}; set it, or give features= without it.")
+            raise ValueError(
+                f"{where}: node {node!r:.60} has no attribute {key!r}. Set this attribute on every node, or give "
+                "features= without it."
+            )
         rows.append(_common.array(where, key, attributes[key]).ravel())
         _common.check_features(where, len(nodes), len(rows[-1]))
     return _common.array(where, repr(key), rows)

@@ -36,8 +36,8 @@ def read_npz(path: str | os.PathLike) -> Graph:
         archive = _Archive(path, zipped)
         for needed in (EDGE_KEYS, _LABEL_KEYS):
             if archive.unread.isdisjoint(needed):
-                found = f"it has no array {needed[0]!r} among {sorted(archive.unread)!r:.200}"
-                raise ValueError(f"{path}: {found}; save it by np.savez(path, x=x, y=y, edges=edges).")
+                found = f"it has no array named {needed[0]!r}, only {sorted(archive.unread)!r:.200}"
+                raise ValueError(f"{path}: {found}. Save the graph with np.savez(path, x=x, y=y, edges=edges).")
         by_columns = "edge_index" in archive.unread and "edges" not in archive.unread
         edges, x, y = archive.take(*EDGE_KEYS), archive.take(*_FEATURE_KEYS), archive.take(*_LABEL_KEYS)
         split = {part: archive.take(key) for part, key in _common.split_keys(archive.unread).items()}
@@ -102,9 +102,12 @@ class _Archive:
             read_header = npy.read_array_header_1_0 if npy.read_magic(file) == (1, 0) else npy.read_array_header_2_0
             shape, _, dtype = read_header(file)
         if dtype.hasobject:
-            raise ValueError(f"{self.path}: {key!r} is pickled; save it as a dense array of numbers or strings.")
+            raise ValueError(
+                f"{self.path}: the array {key!r} contains pickled objects, which jfed does not load because they can "
+                "run code. Save it as a dense array of numbers or strings."
+            )
         size = math.prod(shape) * math.ceil(dtype.itemsize / 8)
-        _limits.check(self.path, size, _common.VALUES, f"values in {key!r}", "take a subgraph")
+        _limits.check(self.path, size, _common.VALUES, f"values in {key!r}", "use a smaller subgraph")
         if key in ("edges", "edge_index"):
             _common.check_edges(self.path, size // 2)
         with _undamaged(self.path), self.zipped.open(f"{key}.npy") as file:
@@ -116,4 +119,6 @@ def _undamaged(path: Path) -> Iterator[None]:
     try:
         yield
     except (zipfile.BadZipFile, zlib.error, EOFError, KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: it is no intact .npz file ({error!s:.150}); fetch or save it again.") from error
+        raise ValueError(
+            f"{path}: it is damaged or is not an .npz file ({error!s:.150}). Download or save the file again."
+        ) from error

@@ -41,17 +41,26 @@ def read_planetoid(folder: str | os.PathLike, name: str | None = None) -> Graph:
     test = text_folders.numbers(Path(f"{stem}.test.index"), np.int32, rows=len(tx), columns=1)[:, 0]
     sizes_fit = (len(allx), len(tx), allx.shape[1], ally.shape[1]) == (len(ally), len(ty), tx.shape[1], ty.shape[1])
     if not sizes_fit or (test < len(allx)).any():
-        raise ValueError(f"{stem}: its files do not belong together; fetch the set again.")
+        raise ValueError(
+            f"{stem}: the Planetoid files with this name have sizes or node indices that do not match each other. "
+            "Download the data set again."
+        )
     nodes = max(listed, len(allx), int(test.max(initial=0)) + 1)
     _common.check_features(stem, nodes, allx.shape[1])
     x, labels = np.zeros((nodes, allx.shape[1]), np.float32), np.full(nodes, -1)
     for rows, features, one_hot in ((np.arange(len(allx)), allx, ally), (test, tx, ty)):
         if (np.count_nonzero(one_hot, axis=1) > 1).any():
-            raise ValueError(f"{stem}: a node has several labels; choose one, and use from_arrays.")
+            raise ValueError(
+                f"{stem}: a node has several labels, but jfed supports only one for each node. Load the arrays "
+                "yourself, keep one label for each node, and pass them to graphs.from_arrays."
+            )
         x[rows] = features
         labels[rows] = np.where(one_hot.any(axis=1), one_hot.argmax(axis=1), -1)
     if absent := nodes - len(allx) - len(tx):
-        messages.note(f"{stem}: {absent:,} nodes have neither features nor a label.")
+        messages.note(
+            f"{stem}: {absent:,} nodes have neither features nor a label in the files. They are kept as unlabelled "
+            "nodes whose features are 0."
+        )
     first = np.arange(len(allx))
     split = {"train": first[: len(y)], "validation": first[len(y) : len(y) + _VALIDATION], "test": test}
     return arrays.build(stem, x, labels, edges, split=split)
@@ -61,11 +70,13 @@ def _stem(folder: Path, name: str | None) -> Path:
     """The path of a set's files without their endings."""
     stems = {path.stem.removeprefix("ind.").lower(): path.with_suffix("") for path in _common.raw_files(folder, FILE)}
     if not stems:
-        raise ValueError(f"{folder}: it has no file ind.NAME.graph; give the folder with the Planetoid files.")
+        raise ValueError(
+            f"{folder}: it has no file named like ind.cora.graph. Give the folder that contains the Planetoid files."
+        )
     if name is None and len(stems) == 1:
         [name] = stems
     if name is None or name.lower() not in stems:
-        raise ValueError(f"{folder}: it has the sets {list(stems)}; give one of them as name=.")
+        raise ValueError(f"{folder}: it contains the data sets {list(stems)}. Choose one of them with name=.")
     return stems[name.lower()]
 
 
@@ -73,7 +84,7 @@ def _load(path: Path, convert: Callable[[Any], Any]) -> Any:
     try:
         return convert(_pickles.load(_files.content(path), _STAND_INS))
     except Exception as error:  # a damaged pickle can raise any
-        raise ValueError(f"{path}: it cannot be read ({error!s:.150}); fetch the file again.") from error
+        raise ValueError(f"{path}: it cannot be read ({error!s:.150}). Download the file again.") from error
 
 
 def _matrix(described: _pickles.Described) -> np.ndarray:

@@ -66,7 +66,10 @@ def tu(name: str, *, download: bool = False, label: int | str | None = None) -> 
       The graphs.
     """
     if not isinstance(name, str) or not re.fullmatch(r"\w[\w-]*", name, re.ASCII):
-        raise ValueError(f"tu(name={name!r:.60}): give a name such as 'PROTEINS', or read a folder with read_tu.")
+        raise ValueError(
+            f"tu(name={name!r:.60}): it must be the name of a TU data set, such as 'PROTEINS'. To read a local folder, "
+            "use graphs.read_tu."
+        )
 
     def read(folder: Path) -> Graph | None:
         found = _common.raw_files(folder, f"{name}_graph_indicator.txt")
@@ -81,7 +84,10 @@ def tu(name: str, *, download: bool = False, label: int | str | None = None) -> 
 
         _download.fetch_members(_source(f"{_TU}/{name}.zip"), folder, is_wanted)
         if f"{name}_graph_indicator.txt" not in members:
-            raise FileNotFoundError(f"tu({name!r}): its archive has {members!r:.200}; spell the name as they do.")
+            raise FileNotFoundError(
+                f"tu({name!r}): {name}_graph_indicator.txt is not in the download, since its archive has "
+                f"{members!r:.200}; spell the name exactly as in these file names."
+            )
 
     return _load(name, f"{name}_*.txt", [name, f"TUDataset/{name}", f"TU/{name}"], read, fetch if download else None)
 
@@ -124,9 +130,11 @@ def _load(
         if graph is None or name not in _SHAPES:
             return graph
         if graph.x.shape != _SHAPES[name]:
-            raise ValueError(f"it has {graph.x.shape} nodes and features, not the set's {_SHAPES[name]}")
+            raise ValueError(
+                f"its numbers of nodes and features are {graph.x.shape}, where this data set has {_SHAPES[name]}"
+            )
         if graph.graph_of is None and graph.test is None:
-            raise ValueError("it lacks the set's split")
+            raise ValueError("it lacks the standard train/test split of this data set")
         return graph
 
     own = _copies.own_places(name, "")

@@ -59,18 +59,24 @@ def read_tables(
       The graph, with its nodes in the order of their table.
     """
     if unknown := sorted(options.keys() - {*_OPTIONS}):
-        raise ValueError(f"read_tables: {unknown[0]}= does not apply to the tables of a graph; leave it out.")
+        raise ValueError(f"read_tables: {unknown[0]}= does not apply to the tables of a graph. Remove this argument.")
     if task not in (None, "classification", "regression"):
-        raise ValueError(f"read_tables(task={task!r}): choose classification or regression.")
+        raise ValueError(f"read_tables(task={task!r}): it must be 'classification' or 'regression'.")
     ends = [str(name) for name in _validate.listed(ends)]
     if ends and not len(ends) == len({*map(_cells.folded, ends)}) == 2:
-        raise ValueError(f"read_tables(ends={ends}): name two different columns of the edges, or leave it out.")
+        raise ValueError(
+            f"read_tables(ends={ends}): it must name two different columns of the table of edges. Give two such names, "
+            "or remove ends= to let jfed find the columns."
+        )
     leave_out, words = (_validate.listed(options.pop(name, ())) for name in ("leave_out", "words"))
     missing = _validate.listed(options.pop("missing", table.MISSING))
     form = _frames.checked("read_tables", _cells.Format(None, None, None, 0, None, None)._replace(**options))
     roles = [name for name in (label, node, client, part) if name is not None]
     if both := [name for name in roles if name in leave_out]:
-        raise ValueError(f"read_tables: the column {both[0]!r} is needed; take it out of leave_out=.")
+        raise ValueError(
+            f"read_tables: the column {both[0]!r} is in leave_out=, but is also given as label=, node=, client= or "
+            "part=. Remove it from leave_out=."
+        )
 
     as_text = [*words, *(name for name in roles if name != label)]
     asked = _Nodes(
@@ -89,7 +95,10 @@ def read_tables(
     features = _feature_columns(cells, {*roles, chosen, _INDEX}, words)
     if node is None:
         _check_rivals(cells, chosen, [name for name in cells.frame if name not in (*roles, _INDEX)], edge_cells, pairs)
-    messages.note(f"{cells.where}: the ids of the nodes are in {chosen!r}, and the features in {features!r:.200}.")
+    messages.note(
+        f"{cells.where}: the ids of the nodes are read from the column {chosen!r}, and the features from the columns "
+        f"{features!r:.200}."
+    )
     _common.check_features(cells.where, len(ids), sum(_width(cells, name, words) for name in features))
 
     how: dict[str, Any] = {"words": words, "missing": missing, "decimal": form.decimal, "needs_features": False}
@@ -131,7 +140,7 @@ def _read_nodes(
     free = [name for name in cells.frame if name not in roles and not _cells.is_empty(cells.frame[name]).all()]
     candidates = [name for name in free if _ID.fullmatch(name)] or free[: 2 if _INDEX in free else 1]
     if not candidates:
-        raise ValueError(f"{cells.where}: it has no column for the ids of the nodes; add one named id.")
+        raise ValueError(f"{cells.where}: it has no column for the ids of the nodes. Add a column named 'id'.")
     if not {*candidates} <= {*asked.words}:
         as_written = _frames.read(nodes, asked._replace(words=[*asked.words, *candidates]), form)
         cells = cells._replace(frame=as_written.frame)
@@ -148,9 +157,11 @@ def _matched(cells: _cells.Cells, candidates: list[str], edges: _cells.Cells) ->
             rows = {end: _ids.rows(ids, column) for end, column in ends.items()}
             for end, found in rows.items():
                 if (found < 0).any():
-                    fix = "add the node, write its id alike in both tables, or name the column of ids by node="
+                    fix = "Add the node, spell its id the same in both tables, or name the column of ids with node="
                     raise edges.error(
-                        end, found < 0, f", which is not among the nodes' {name!r}, such as {ids[0]!r:.40}; {fix}."
+                        end,
+                        found < 0,
+                        f", which is not among the node ids in the column {name!r}, such as {ids[0]!r:.40}. {fix}.",
                     )
             fitting.append((name, ids, np.column_stack(list(rows.values()))))
         except ValueError as error:
@@ -158,7 +169,10 @@ def _matched(cells: _cells.Cells, candidates: list[str], edges: _cells.Cells) ->
     if not fitting:
         raise errors[0]
     if len({tuple(ids) for _, ids, _ in fitting}) > 1:
-        raise ValueError(f"{cells.where}: each of {candidates} may hold the ids of the nodes; name one by node=.")
+        raise ValueError(
+            f"{cells.where}: each of the columns {candidates} may contain the ids of the nodes. Name the right one "
+            "with node=."
+        )
     return fitting[0]
 
 
@@ -175,10 +189,14 @@ def _check_rivals(cells: _cells.Cells, chosen: str, columns: list[str], edges: _
                 rivals.append(name)
     if not rivals:
         return
-    found = f"{cells.where}: each of {[chosen, *rivals]!r:.200} may hold the ids of the nodes"
+    found = f"{cells.where}: each of the columns {[chosen, *rivals]!r:.200} may contain the ids of the nodes"
     if not _ID.fullmatch(chosen) or any(_cells.folded(name).endswith("id") for name in rivals):
-        raise ValueError(f"{found}; name one by node=.")
-    messages.warn(messages.DoubtfulData, f"{found}, and {chosen!r} is taken for its name", "name one by node=")
+        raise ValueError(f"{found}. Name the right one with node=.")
+    messages.warn(
+        messages.DoubtfulData,
+        f"{found}, and {chosen!r} is used because of its name",
+        "name the right column with node=",
+    )
 
 
 def _unique_ids(cells: _cells.Cells, name: str) -> list[str]:
@@ -188,7 +206,9 @@ def _unique_ids(cells: _cells.Cells, name: str) -> list[str]:
     is_repeat = [first.setdefault(word, row) != row for row, word in enumerate(ids)]
     if any(is_repeat):
         raise cells.error(
-            name, is_repeat, ", as in a row above; give each node one row, or name the column of ids by node=."
+            name,
+            is_repeat,
+            ", but an earlier row has the same id. Give each node only one row, or name the column of ids with node=.",
         )
     return ids
 
@@ -204,9 +224,17 @@ def _feature_columns(cells: _cells.Cells, taken: set[str], words: list[str]) -> 
         else:
             features.append(name)
         if name not in words and column.dtype.kind not in "iufb" and _names_parts(_names.words(cells, name)):
-            found = f"{cells.where}: the feature {name!r} looks like a split"
-            messages.warn(messages.DoubtfulData, found, f"give part={name!r}, or name it in leave_out= or words=")
-    _common.note_unused(cells.where, unused, "empty columns and the captions of nodes")
+            found = (
+                f"{cells.where}: the column {name!r} is used as a feature, but its values look like the names of "
+                "splits, such as train and test"
+            )
+            messages.warn(
+                messages.DoubtfulData,
+                found,
+                f"give part={name!r} to use it as the split, or name it in leave_out= to drop it, or in words= to keep "
+                "it as a feature",
+            )
+    _common.note_unused(cells.where, unused, "empty columns and columns that only name the nodes")
     return features
 
 
@@ -219,7 +247,7 @@ def _width(cells: _cells.Cells, name: str, words: list[str]) -> int:
     """About how many features a column gives: one for each word, or one for all its numbers."""
     if name not in words and cells.frame[name].dtype.kind in "iuf":
         return 1
-    _, found = _cells.distinct(cells, name, "give each row one, or name the column in leave_out=")
+    _, found = _cells.distinct(cells, name, "write one value in each row, or name the column in leave_out=")
     count = len(found) if name in words else sum(not _cells.is_number(cell) for cell in found)
     return count if 1 <= count <= _names.MOST_WORDS else 1  # `read_table` refuses more, and names their column
 
@@ -229,7 +257,7 @@ def _warn_of_totals(cells: _cells.Cells, last_id: str, x: np.ndarray) -> None:
     is_sum = len(x) > 3 and x[-1].any() and np.allclose(x[-1], x[:-1].sum(axis=0, dtype=float))
     if is_sum or _cells.folded(last_id) in ("total", "totals", "grand total", "sum"):
         found = f"{cells.place(-1)}: this node has no edges, and looks like a row of totals"
-        messages.warn(messages.DoubtfulData, found, "delete the row if it is one")
+        messages.warn(messages.DoubtfulData, found, "delete the row if it is not a node")
 
 
 def _is_given(written: list[str], missing: Sequence[Any]) -> np.ndarray:
@@ -242,26 +270,37 @@ def _is_given(written: list[str], missing: Sequence[Any]) -> np.ndarray:
 def _labels(cells: _cells.Cells, label: str, task: str | None, how: dict[str, Any]) -> tuple[np.ndarray, list[str]]:
     is_given = _is_given(_names.words(cells, label), how["missing"])
     if not is_given.any():
-        raise ValueError(f"{cells.where}: {label!r} has only missing values; label at least one node.")
+        raise ValueError(
+            f"{cells.where}: the label column {label!r} has only missing values. Give a label to at least one node."
+        )
     read = table.read_table(cells._replace(frame=cells.frame.loc[is_given, [label]]), label=label, **how)
     y, classes = np.full(len(is_given), np.nan), read.classes
     y[is_given] = read.examples["y"]
     if classes and task == "regression":
-        raise ValueError(f"{cells.where}: {label!r} has words such as {classes[0]!r:.40}; leave out task='regression'.")
+        raise ValueError(
+            f"{cells.where}: the label column {label!r} has text such as {classes[0]!r:.40}, but regression needs "
+            "numbers. Remove task='regression'."
+        )
     are_integers = read.examples["y"].dtype.kind == "i"
     if not classes and (task == "classification" or task is None and are_integers):
         y, classes = _common.classes_of(y, is_given)
         if task is None and len(classes) > _classes.MOST:
             raise ValueError(
-                f"{cells.where}: {label!r} has {len(classes)} different integers; "
-                "give task='classification' or 'regression'."
+                f"{cells.where}: the label column {label!r} has {len(classes)} different integers, which may be "
+                "classes or regression targets. Give task='classification' or task='regression'."
             )
         if task is None and len(classes) > 2 and classes[0] == "-1":
-            fix = "add it to missing= if it means no label, or give task='classification'"
-            messages.warn(messages.DoubtfulData, f"{cells.where}: -1 is taken for a class of {label!r}", fix)
-        _names.warn_of_marks(cells.where, label, classes, "add it to missing= if it does")
+            fix = "add '-1' to missing= if it marks unlabelled nodes, or give task='classification' if it is a class"
+            messages.warn(
+                messages.DoubtfulData,
+                f"{cells.where}: -1 in the column {label!r} is read as a class, but may mean that a node has no label",
+                fix,
+            )
+        _names.warn_of_marks(cells.where, label, classes, "if it marks unlabelled nodes, add it to missing=")
     meaning = f"{len(classes)} classes, {classes!r:.100}" if classes else "regression targets"
-    messages.note(f"{cells.where}: {label!r} has {meaning}; {is_given.sum():,} of {len(y):,} nodes are labelled.")
+    messages.note(
+        f"{cells.where}: the label column {label!r} has {meaning}. {is_given.sum():,} of {len(y):,} nodes are labelled."
+    )
     return y, classes
 
 
@@ -271,5 +310,9 @@ def _split(cells: _cells.Cells, part: str, missing: Sequence[Any]) -> dict[str, 
     masks = {name: np.isin(folded, words) for name, words in _common.PARTS.items()}
     is_other = _is_given(written, missing) & ~np.any(list(masks.values()), axis=0)
     if is_other.any():
-        raise cells.error(part, is_other, "; write train, validation or test, or leave the cell empty.")
+        raise cells.error(
+            part,
+            is_other,
+            ", which is not the name of a split; write train, validation or test, or leave the cell empty.",
+        )
     return {name: mask for name, mask in masks.items() if mask.any()}

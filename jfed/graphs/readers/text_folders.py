@@ -35,7 +35,8 @@ def read_tu(folder: str | os.PathLike, *, label: int | str | None = None) -> Gra
     found = _common.raw_files(folder, TU_FILE)
     if len(found) != 1:
         raise ValueError(
-            f"{folder}: it has {len(found)} files NAME_graph_indicator.txt; give the folder of one TU set."
+            f"{folder}: it has {len(found)} files named NAME_graph_indicator.txt, but exactly one is needed. Give the "
+            "folder of a single TU data set."
         )
     return _tu.read(found[0], label)
 
@@ -48,8 +49,11 @@ def read_ogb(folder: str | os.PathLike) -> Graph:
     folder = _files.located(folder)
     found = _common.raw_files(folder, OGB_FILE)
     if not found or not _csv(found[0].parent, "node-label").exists():
-        fix = "give the folder of a set like ogbn-arxiv, or load the set by ogb and use from_pyg"
-        raise ValueError(f"{folder}: it lacks raw/num-node-list.csv.gz or raw/node-label.csv.gz; {fix}.")
+        fix = (
+            "Give the folder of a node classification set such as ogbn-arxiv, or load the data with the "
+            "package ogb and use graphs.from_pyg"
+        )
+        raise ValueError(f"{folder}: it lacks raw/num-node-list.csv.gz or raw/node-label.csv.gz. {fix}.")
     raw = found[0].parent
     nodes, count = (
         numbers(_csv(raw, f"num-{what}-list"), np.int64, rows=1, columns=1).item() for what in ("node", "edge")
@@ -77,6 +81,9 @@ def _ogb_split(raw: Path) -> dict[str, np.ndarray]:
     if not folders:
         return {}
     if len(folders) > 1:
-        raise ValueError(f"{folders[0].parent}: it has {len(folders)} splits; move all but one out of it.")
+        raise ValueError(
+            f"{folders[0].parent}: it has {len(folders)} subfolders with different train/test splits. Keep the one "
+            "that you want, and move the others out of this folder."
+        )
     files = {"train": "train", "validation": "valid", "test": "test"}
     return {part: numbers(_csv(folders[0], name), np.int64, columns=1) for part, name in files.items()}
