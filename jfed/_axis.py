@@ -23,10 +23,15 @@ def on_devices(axis_name: str | tuple[str, ...]) -> bool:
     mesh, names = jax.sharding.get_abstract_mesh(), names_of(axis_name)
     manual = [name in mesh.manual_axes for name in names]
     if len(names) > 1 and not all(manual):
-        raise ValueError(f"axis_name={axis_name!r}: axes of vmap cannot be taken as one; sum over one after the other.")
+        raise ValueError(
+            f"axis_name={axis_name!r}: several axis names can be combined only if all are mesh axes, not axes of "
+            "vmap. Call the collective once for each axis instead."
+        )
     order = tuple(name for name in mesh.axis_names if name in names)
     if all(manual) and names != order:
-        raise ValueError(f"axis_name={axis_name!r}: the mesh has them in another order; give {order}.")
+        raise ValueError(
+            f"axis_name={axis_name!r}: the mesh has these axes in another order; give {order} as axis_name."
+        )
     return all(manual)
 
 

@@ -20,27 +20,32 @@ BATCH: contextvars.ContextVar[Any] = contextvars.ContextVar("batch", default=Non
 # For each argument: whether a value can be one, how many arguments it is called with, and the cure.
 _PARTS: dict[str, tuple[Callable[[Any], bool], int, str]] = {
     "algorithm": (lambda x: hasattr(x, "round"), 0, "it must be a method, such as algorithms.fedavg(work)"),
-    "key": (lambda x: not isinstance(x, int | np.integer), 0, "make a key of the seed, jax.random.key({})"),
+    "key": (
+        lambda x: not isinstance(x, int | np.integer),
+        0,
+        "key must be a JAX random key; make a key with jax.random.key({})",
+    ),
     "loss": (callable, 3, "it must be a function of (params, batch, key), such as models.cross_entropy(model)"),
-    "metrics": (callable, 2, "they must be a function of (params, batch), such as models.metrics(model)"),
+    "metrics": (callable, 2, "metrics must be a function of (params, batch), such as models.metrics(model)"),
     "model": (
         lambda x: hasattr(x, "apply") and not _torch.is_a(x, "nn.Module"),
         0,
-        "it must be a Model; call its maker, as in models.two_nn(), or adapt it with models.from_nnx, "
-        "from_torch or from_pair",
+        "it must be a jfed Model. Call the function that builds the model, as in models.two_nn(), or convert your own "
+        "model with models.from_nnx, from_torch or from_pair",
     ),
     "params": (
         lambda x: not any(map(inspect.isfunction, x if isinstance(x, tuple) else [x])),
         0,
-        "they must be arrays; make them with model.init(key), or take method.params(state)",
+        "params must be a tree of arrays. Create them with model.init(key), or get the trained ones with "
+        "method.params(state)",
     ),
     "population": (
         lambda x: hasattr(x, "start") and hasattr(x, "size"),
         0,
-        "it must be a Population; make clients with data.by_owner(examples, owner) or data.from_clients(list)",
+        "it must be a Population of clients. Create one with data.by_owner(examples, owner) or data.from_clients(list)",
     ),
     "sampler": (callable, 0, "it must be a function, such as sampling.uniform(10, steps=work.steps)"),
-    "steps": (callable, 0, "it must be a function of a client's size; give the sampler steps=work.steps"),
+    "steps": (callable, 0, "steps must be a function of a client's size. Pass steps=work.steps to the sampler"),
     "work": (
         lambda x: hasattr(x, "step"),
         0,
@@ -173,11 +178,12 @@ def new_metrics(where: str, metrics: Mapping[str, Any], *names: str) -> None:
     >>> new_metrics("paying", {"loss": 0, "paid": 1}, "paid")
     Traceback (most recent call last):
     ...
-    ValueError: paying(algorithm): it has a metric 'paid', which paying adds; give the method's another name.
+    ValueError: paying(algorithm): the method already has a metric 'paid', and paying adds one with the same name. ...
     """
     if taken := [name for name in names if name in metrics]:
         raise ValueError(
-            f"{where}(algorithm): it has a metric {taken[0]!r}, which {where} adds; give the method's another name."
+            f"{where}(algorithm): the method already has a metric {taken[0]!r}, and {where} adds one with the same "
+            "name. Rename the method's metric."
         )
 
 
@@ -186,9 +192,9 @@ def no_auction(where: str, metrics: Mapping[str, Any]) -> None:
     if "paid" in metrics:
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(algorithm): an auction inside it chooses clients, so {where} also counts those that are not "
-            "bought",
-            f"Put incentives.paying around {where}",
+            f"{where}(algorithm): an auction inside this algorithm selects the clients, so {where} also counts "
+            "clients that lose the auction and do not train",
+            f"Put incentives.paying around {where}, not inside it",
         )
 
 
@@ -232,13 +238,13 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
     ...     {"pixels": 0}["x"]
     Traceback (most recent call last):
     ...
-    ValueError: evaluate(examples with 'pixels'): metrics look up 'x', which is not there; rename a leaf, or see params.
+    ValueError: evaluate(examples with 'pixels'): metrics look up 'x', but the examples have no such key. ...
     >>> pair = 0, 1
     >>> with leaf_names("evaluate", "metrics", pair):
     ...     pair["x"]
     Traceback (most recent call last):
     ...
-    ValueError: evaluate(examples of type tuple): metrics look up names in them; make them {"x": ..., "y": ...}.
+    ValueError: evaluate(examples of type tuple): metrics look up keys in the examples, so ... {"x": ..., "y": ...}.
     """
     before = BATCH.set(examples)
     try:
@@ -247,16 +253,18 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
         if error.obj is not examples or not isinstance(examples, Mapping) or not hasattr(np.ndarray, error.name or ""):
             raise
         raise ValueError(
-            f"{where}(examples with {', '.join(map(repr, examples))}): {function} take the whole batch for an array, "
-            'as model.apply does; use models.cross_entropy(model) and models.metrics(model), or look up batch["x"].'
+            f"{where}(examples with {', '.join(map(repr, examples))}): {function} get the batch as a dict, but this "
+            'function treats it as an array, as model.apply does. Read the inputs with batch["x"], or use '
+            "models.cross_entropy(model) and models.metrics(model)."
         ) from error
     except KeyError as error:
         missing = error.args[0] if error.args else None
         if not isinstance(examples, Mapping) or missing is None or missing in examples:
             raise
         raise ValueError(
-            f"{where}(examples with {', '.join(map(repr, examples))}): {function} look up {missing!r}, which is not "
-            "there; rename a leaf, or see params."
+            f"{where}(examples with {', '.join(map(repr, examples))}): {function} look up {missing!r}, but the "
+            "examples have no such key. Rename a key of the examples. If the lookup is in params, check the keys of "
+            "params."
         ) from error
     except TypeError as error:
         is_array = hasattr(examples, "shape") and "string indexing" in str(error)
@@ -264,7 +272,8 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
             raise
         kind = "array" if is_array else type(examples).__name__
         raise ValueError(
-            f"{where}(examples of type {kind}): {function} look up names in them; make them " + '{"x": ..., "y": ...}.'
+            f"{where}(examples of type {kind}): {function} look up keys in the examples, so the examples must be a "
+            "dict; make them " + '{"x": ..., "y": ...}.'
         ) from error
     finally:
         BATCH.reset(before)

@@ -92,9 +92,9 @@ class Drawn:
         elif self.apart and self.apart < apart:
             messages.warn(
                 messages.NoPrivacyGuarantee,
-                f"correlated(apart={apart}): this sampler may draw a client again with apart={self.apart}, so no "
-                "epsilon holds",
-                "Use sampling.in_turns, or lower apart",
+                f"correlated(apart={apart}): the noise assumes that a client takes part at most once in {apart} "
+                f"rounds, but this sampler may draw a client again after {self.apart} round(s), so no epsilon holds",
+                f"Use sampling.in_turns, or set apart={self.apart}",
             )
 
 
@@ -318,8 +318,8 @@ def make_cohort(
     n, ids = sizes.shape[0], jnp.asarray(ids)
     if ids.ndim != 1 or 0 in (ids.size, n) or not jnp.issubdtype(ids.dtype, jnp.integer):
         raise ValueError(
-            f"make_cohort(ids of shape {ids.shape} and dtype {ids.dtype}, population of {n}): ids must be one row of "
-            "at least one integer, and the population hold a client."
+            f"make_cohort(ids of shape {ids.shape} and dtype {ids.dtype}, population of {n}): ids must be a non-empty "
+            "1-D array of integers, and the population must have at least one client."
         )
     ids = ids.astype(jnp.int32)
     real = (ids >= 0) & (ids < n)

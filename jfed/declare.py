@@ -123,15 +123,24 @@ def method(
     {'server_rate': 0.5}
     """
     if not isinstance(name, str):
-        raise ValueError('declare.method: it needs the name of the method; write @declare.method("FedMine").')
+        raise ValueError(
+            "declare.method: the decorator needs the method's name as its first argument. Write, for example, "
+            '@declare.method("FedMine").'
+        )
     if clients is not None and clients not in get_args(Clients):
-        raise ValueError(f"declare.method(clients={clients!r}): choose among {', '.join(get_args(Clients))}.")
+        raise ValueError(f"declare.method(clients={clients!r}): clients must be one of {', '.join(get_args(Clients))}.")
     if tested is not None and tested not in get_args(Tested):
-        raise ValueError(f"declare.method(tested={tested!r}): choose among {', '.join(get_args(Tested))}.")
+        raise ValueError(f"declare.method(tested={tested!r}): tested must be one of {', '.join(get_args(Tested))}.")
     if (tested == "adapted") != (adapt is not None):
-        raise ValueError(f"declare.method(tested={tested!r}): give `adapt` and tested='adapted' together, or neither.")
+        raise ValueError(
+            f"declare.method(tested={tested!r}): an `adapt` function and tested='adapted' require each other. Pass "
+            "both arguments, or neither."
+        )
     if not set(at_server or ()) <= {"learning_rate", "momentum"}:
-        raise ValueError(f"declare.method(at_server={at_server!r}): give a tuple of 'learning_rate' and 'momentum'.")
+        raise ValueError(
+            f"declare.method(at_server={at_server!r}): at_server must be a tuple that contains only 'learning_rate', "
+            "'momentum' or both, such as ('learning_rate',)."
+        )
     declared = Method(
         name=name,
         paper=paper,
@@ -187,9 +196,15 @@ def strategy(
     10
     """
     if not isinstance(name, str):
-        raise ValueError('declare.strategy: it needs the name of the strategy; write @declare.strategy("Mine").')
+        raise ValueError(
+            "declare.strategy: the decorator needs the strategy's name as its first argument. Write, for example, "
+            '@declare.strategy("Mine").'
+        )
     if not (steps is None or isinstance(steps, str) or (isinstance(steps, int) and steps > 0)):
-        raise ValueError(f"declare.strategy(steps={steps!r}): give their number, or a name such as 'local_steps'.")
+        raise ValueError(
+            f"declare.strategy(steps={steps!r}): steps is the number of optimizer steps per round. Pass a positive "
+            "integer, or the name of the argument that sets this number, such as 'local_steps'."
+        )
     values = {"devices": "all"} | _SIZES_OF_STRATEGIES | dict(usual or {})
     declared = Method(name, paper, values, clients="all", is_strategy=True, steps=steps)
     return lambda function: _marks.add(function, method=declared)
@@ -216,7 +231,10 @@ def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
     """
     for name, order in orders.items():
         if order not in (min, max):
-            raise ValueError(f"declare.metrics({name}={order!r}): give min if less is better, or max if more is.")
+            raise ValueError(
+                f"declare.metrics({name}={order!r}): the value must be Python's built-in min or max. Pass min if "
+                "lower values of the metric are better, and max if higher values are better."
+            )
     return lambda function: _marks.add(function, orders=orders)
 
 

@@ -67,13 +67,17 @@ def by_edge(topology: Any, traffic: Traffic, *, start: int = 0) -> dict[tuple[in
     4
     """
     if isinstance(traffic.edges, tuple):
-        raise ValueError("by_edge(traffic): it does not tell links apart; make the method with by_edge=True.")
+        raise ValueError(
+            "by_edge(traffic): this traffic was not recorded per edge. Build the gossip method with by_edge=True, and "
+            "run it again."
+        )
     edges = np.asarray(jax.device_get(traffic.edges))
     edges = edges[None] if edges.ndim == 2 else edges
     if edges.shape[1:] != topology.source.shape[1:]:
         raise ValueError(
-            f"by_edge(topology={topology.name!r}): it has {list(topology.source.shape[1:])} slots and peers, and the "
-            f"traffic {list(edges.shape[1:])}; give the topology that was run."
+            f"by_edge(topology={topology.name!r}): this topology has [neighbour slots, peers] = "
+            f"{list(topology.source.shape[1:])}, but the traffic was recorded for {list(edges.shape[1:])}. Pass the "
+            "topology that the method was run with."
         )
     found: dict[tuple[int, int], int] = {}
     for t, slots in enumerate(edges.astype(np.int64), start):

@@ -21,7 +21,7 @@ from jfed._programs import _nan
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 
 _MANY = 2**11  # clients; for fewer, a permutation of all is as fast
-_TWICE = "a client that is drawn twice counts twice", "take sampling.poisson or sampling.uniform"
+_TWICE = "this sampler can draw a client twice in one round", "use sampling.poisson or sampling.uniform"
 
 Steps = Callable[[jax.Array], jax.Array]
 
@@ -108,7 +108,12 @@ def poisson(rate: float, *, capacity: int, steps: Steps) -> Sampler:
     `capacity` of them stay; choose it a few standard deviations above `rate * N`.
     """
     _validate.within("poisson", "rate", rate, 0.0, 1.0, "it is the probability that a client takes part")
-    _validate.at_least_one("poisson", "capacity", capacity, "a good start is 1.5 * rate * N")
+    _validate.at_least_one(
+        "poisson",
+        "capacity",
+        capacity,
+        "it is the largest cohort size, and a good start is 1.5 * rate * the number of clients",
+    )
 
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         n = _clients_for("poisson", capacity, population, name="capacity")
@@ -158,8 +163,8 @@ def schedule(ids: np.ndarray, *, steps: Steps) -> Sampler:
     ids = np.asarray(ids)
     if ids.ndim != 2 or ids.size == 0 or not np.issubdtype(ids.dtype, np.integer):
         raise ValueError(
-            f"schedule(ids of shape {ids.shape} and dtype {ids.dtype}): ids must be integers [T, C], "
-            "one row of client numbers a round; fill short rows with -1."
+            f"schedule(ids of shape {ids.shape} and dtype {ids.dtype}): ids must be a non-empty integer array of "
+            "shape [rounds, cohort size], with one row of client numbers per round. Pad shorter rows with -1."
         )
 
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
@@ -215,7 +220,10 @@ def _clients_for(where: str, wanted: int, population: Population, name: str = "c
     _validate.parts(where, population=population)
     n = population.size.shape[0]
     if wanted > n:
-        raise ValueError(f"{where}({name}={wanted}): the population has {n} clients; ask for at most {n}.")
+        raise ValueError(
+            f"{where}({name}={wanted}): the population has {n} clients, which is fewer than you ask for. Set {name} "
+            f"to at most {n}."
+        )
     return n
 
 

@@ -71,8 +71,8 @@ def take(tree: Tree, index: jax.Array) -> Tree:
     """
     if jnp.size(index) and any(np.shape(x)[:1] == (0,) for x in jax.tree.leaves(tree)):
         raise ValueError(
-            "take(tree of 0 rows): there is no row to read; those of deploy.population stay at the nodes, so train "
-            "with client_map=deploy.over(nodes), and choose clients without systems.losses_of."
+            "take(tree of 0 rows): there is no row to read. If this is a deploy.population, its examples stay at the "
+            "nodes, so train with client_map=deploy.over(nodes), and do not select clients with systems.losses_of."
         )
 
     def rows(x: Any) -> jax.Array:

@@ -77,7 +77,10 @@ def of(program: ClosedJaxpr, is_example: Sequence[bool], paths: dict[int, str]) 
     Returns:
       The arrays of any `Part` among its constants, and other weights.
     """
-    with unread.reading("Make sure yourself that server and nodes have the same frozen model"):
+    with unread.reading(
+        "So jfed cannot compare the frozen models. Check yourself that the server and all nodes load the same frozen "
+        "model"
+    ):
         return _found(program, is_example, paths)
     return Frozen([], [])
 

@@ -13,8 +13,8 @@ from jfed._jax import bodies, operations, passes, programs
 from jfed.core import Tree
 
 _FIX = (
-    "give is_local, a function that tells for the path of a parameter whether it stays at the client, or name the head "
-    "with models.classifier"
+    "name the head with head= in models.from_nnx, from_linen, from_torch or classifier. If the method keeps layers at "
+    "the clients, you can instead give is_local, a function from a parameter's path to True or False"
 )
 _LOOPS = (bodies.Scan, bodies.While)
 
@@ -78,7 +78,10 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
     given = _given(params, x)
     output = _joined(passes.propagate(program, given, _Layers(keep)))
     if output.hidden_by is not None and not keep:
-        raise ValueError(f"The last layer of this model lies in {output.hidden_by}, which jfed cannot read; {_FIX}.")
+        raise ValueError(
+            f"jfed cannot find this model's head, because the last layer is inside {output.hidden_by}. To fix this, "
+            f"{_FIX}."
+        )
     head = output.head
     has_kernel = any(_is_matrix(x) for path, x in tree.by_path(params).items() if path in head)
     # A loop that reads the same array in each step, as a stack of layers does, has no last parameters of its own.
@@ -87,11 +90,15 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
         head = with_loop
         messages.warn(
             messages.DoubtfulModel,
-            f"This model ends in a loop, such as lax.scan, so all parameters of that count as its head: {sorted(head)}",
-            f"If you mean others, {_FIX}",
+            "This model ends in a loop, such as lax.scan, so jfed treats all parameters of the loop as the model's "
+            f"head: {sorted(head)}",
+            f"If that is wrong, {_FIX}",
         )
     if not head:
-        raise ValueError(f"This model has no last layer with parameters of its own; {_FIX}.")
+        raise ValueError(
+            "jfed cannot find this model's head, because there is no last layer with its own parameters. To fix this, "
+            f"{_FIX}."
+        )
     return head.__contains__
 
 
@@ -110,9 +117,9 @@ def with_features(forward: Callable, is_head: Callable[[str], bool], params: Tre
             break
     if len(found) != 1 or found[0].aval.shape[:1] != jax.tree.leaves(x)[0].shape[:1]:
         raise ValueError(
-            "This model does not end in one dense layer whose input are its features. Name its head, as in "
-            "models.from_nnx(make, head='fc'), from_linen(module, x, head='Dense_1') or from_torch(module, x, "
-            "head='fc'), or build it with models.classifier."
+            "This model does not end in one dense layer, so jfed cannot tell which values are its features. Name the "
+            "head, as in models.from_nnx(make, head='fc'), also with from_linen or from_torch, or build the model "
+            "with models.classifier."
         )
     jaxpr, constants = flat.jaxpr, dict(zip(flat.jaxpr.constvars, flat.consts, strict=True))
     both = programs.built(jaxpr.invars, jaxpr.eqns, [*found, *jaxpr.outvars], jaxpr, constants)

@@ -78,8 +78,8 @@ def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: t
             return False
         unread.warn(
             error,
-            "It assumes that the examples of a batch do not influence each other. If they do, let the loss or the "
-            "metrics take an argument `real`",
+            "So jfed assumes that the examples of a batch do not influence each other. If they do, give the loss or "
+            "the metrics an argument `real`, and ignore the padding rows, where `real` is False",
         )
         return False
     return _known[question]

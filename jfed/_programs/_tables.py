@@ -14,12 +14,16 @@ _STILL_ID = {"add", "concatenate", "select_n"}
 def check_clients(where: str, personal: ClosedJaxpr, clients: int) -> None:
     """Raises a `ValueError` if `personal`, `(params, id) -> model`, has a table of another number of clients."""
     lookups = _Lookups()
-    with unread.reading("Make sure yourself that the personal models are those of these clients"):
+    with unread.reading(
+        "So jfed cannot check that the personal models belong to these clients. Check yourself that training and "
+        "evaluation use the same clients in the same order"
+    ):
         passes.propagate(personal, [False] * (len(personal.in_avals) - 1) + [True], lookups)
     if other := lookups.rows - {clients}:
         raise ValueError(
-            f"{where}(population of {clients} clients, personal models of {min(other)}): they must be the same "
-            "clients in the same order, those without examples too; align the parts with data.align."
+            f"{where}(population of {clients} clients, personal models of {min(other)}): evaluation needs the same "
+            "clients as training, in the same order, those without examples too. Align the training and test "
+            "populations with data.align."
         )
 
 

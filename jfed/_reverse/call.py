@@ -137,8 +137,9 @@ def _check_repeatable(program: ClosedJaxpr) -> None:
     for eqn in bodies.equations(program.jaxpr):
         if eqn.primitive.name == "io_callback" and any(reads.is_float(v.aval) for v in eqn.outvars):
             raise ValueError(
-                "io_callback: a derivative runs training again, and this callback may then return other numbers. Pass "
-                "them as examples, draw them from the key, or use jax.pure_callback."
+                "io_callback: a derivative runs training again in its backward pass, and this callback might then "
+                "return different numbers. Pass the numbers as part of the examples, draw them with jax.random, or "
+                "use jax.pure_callback."
             )
 
 

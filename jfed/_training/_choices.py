@@ -153,7 +153,11 @@ def _of_machine() -> Choices:
     try:
         return of_folder(_machine.cache_folder())
     except (OSError, ValueError) as error:
-        messages.warn(messages.Notice, str(error), "Clients train in the default way until `jfed check` replaces it")
+        messages.warn(
+            messages.Notice,
+            str(error),
+            "Until `jfed check` writes this file again, clients train with the default settings",
+        )
         return ()
 
 
@@ -171,7 +175,10 @@ def _content(folder: Path) -> dict[str, Any]:
         has_seeds = type(seeds) is int and 1 <= seeds <= MOST_SEEDS and type(content.get("own_device", False)) is bool
         if has_choices and has_sizes and has_seeds:
             return content
-    raise ValueError(f"{path} is damaged. Delete it; the last bits of results may then change.")
+    raise ValueError(
+        f"{path} is damaged. Delete it. The file contains only speed settings, so without it results may change by "
+        "rounding, but no more."
+    )
 
 
 def _is_valid(choice: Any) -> bool:

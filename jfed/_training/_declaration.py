@@ -389,8 +389,8 @@ def traffic(messages: Sequence[Message], now: Round) -> Traffic:
     """Adds up the bytes of the messages that a round is charged."""
     if now.measured is None and any(one.up is _measured_up or one.down is _measured_down for one in messages):
         raise ValueError(
-            "A function around a round returns no metric 'traffic', which a downlink needs to count bytes. Return the "
-            "metrics of the round inside it."
+            "A wrapper around the method's round drops the metric 'traffic', which a compressed downlink needs to "
+            "count bytes. Make the wrapper return the metrics of the inner round."
         )
     return _added([message for message in messages if message.when != "test"], now, now.cohort.ids)
 

@@ -100,7 +100,7 @@ def check_not_traced(where: str, arguments: Tree) -> None:
     """Refuses a round in Python within a compiled or vectorised function."""
     if not _validate.is_concrete(arguments):
         raise ValueError(
-            f"{where}: its round is Python, and jax.jit, vmap, grad, run.sweep or a function around it needs one "
-            "compiled program. Run it by run.compare, run.iterate or run.scan_rounds, or write it with "
-            "algorithms.build."
+            f"{where}: this method's round runs in plain Python, but jax.jit, vmap, grad, run.sweep or a wrapper "
+            "around the method needs one compiled program. Run the method with run.compare, run.iterate or "
+            "run.scan_rounds, or rewrite it with algorithms.build."
         )

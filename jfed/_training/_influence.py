@@ -86,7 +86,10 @@ def _counted(values: Tree, key: jax.Array, label: str) -> Tree:
 def check_examples(where: str, work: ClientWork, why: str) -> None:
     """Raises a `ValueError` if the noise of `work` protects single examples, which a method uses as `why` says."""
     if work.by_example:
-        raise ValueError(f"{where}(work): {why}, which DP-SGD does not protect. Use FedAvg, or user-level DP.")
+        raise ValueError(
+            f"{where}(work): {why}, which DP-SGD does not protect. Use DP-SGD with plain FedAvg, or use user-level DP "
+            "instead of DP-SGD."
+        )
 
 
 def check_messages(declaration: Declaration, sent: Sequence[Message]) -> None:
@@ -99,26 +102,38 @@ def check_messages(declaration: Declaration, sent: Sequence[Message]) -> None:
             messages.warn(
                 messages.NoPrivacyGuarantee,
                 f"{name}(work): {message.further_gradients}, which DP-SGD does not protect, so no epsilon holds",
-                "Use FedAvg, or user-level DP",
+                "Use DP-SGD with plain FedAvg, or use user-level DP instead of DP-SGD",
             )
         if has_noise(declaration) and _is_seen_singly(message):
-            what = f"{name}(summed_as=...): clients send {message.name}, which its noise does not cover"
+            what = f"{name}(summed_as=...): clients send {message.name}, which the DP noise does not cover"
             if message.when == "test":  # the model that is published would be made of it
-                raise ValueError(f"{what}; take fedavg.")
-            messages.warn(messages.NoPrivacyGuarantee, f"{what}, so no epsilon holds", "Take fedavg")
+                raise ValueError(
+                    f"{what}. For a DP guarantee, use a method that sends only model updates, such as fedavg."
+                )
+            messages.warn(
+                messages.NoPrivacyGuarantee,
+                f"{what}, so no epsilon holds",
+                "For a DP guarantee, use a method that sends only model updates, such as fedavg",
+            )
 
 
 def warn_of_unprotected(declaration: Declaration, sent: Sequence[Message], state: Tree) -> None:
     """Warns of those of a method's messages that bypass its secure sum, or the noise of an uplink in its `state`."""
     is_secure = getattr(declaration.parts.summed_as, "by_clients", False) and not has_noise(declaration)
     for message in filter(bypasses_uplink, sent):
-        OwnNoise.warn_in(state, declaration.name, f"clients send {message.name}", "take fedavg")
+        OwnNoise.warn_in(
+            state,
+            declaration.name,
+            f"clients send {message.name}",
+            "use a method that sends only model updates, such as fedavg",
+        )
         if is_secure and _is_seen_singly(message):
             messages.warn(
                 messages.NoPrivacyGuarantee,
                 f"{declaration.name}(summed_as=...): clients send {message.name} outside the secure sum, so the "
-                "server sees those of each client",
-                "Take fedavg",
+                "server sees these values for each single client",
+                "For secure aggregation of everything that clients send, use a method that sends only model updates, "
+                "such as fedavg",
             )
 
 
@@ -158,6 +173,6 @@ class OwnNoise(NamedTuple):
         if nodes(state, cls):
             messages.warn(
                 messages.NoPrivacyGuarantee,
-                f"{where}(...): {why}, so privacy.local_gaussian does not protect them",
+                f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee",
                 cure,
             )

@@ -41,12 +41,15 @@ def read(where: str, y: Any, num_classes: int) -> tuple[Any, Any, Any]:
     """
     if not jnp.issubdtype(y.dtype, jnp.integer):
         raise ValueError(
-            f"{where}(y of dtype {y.dtype}): labels must be integers in [0, {num_classes}); make whole numbers "
-            "integers with y.astype('int32'), words by np.unique(y, return_inverse=True)[1], and for real targets use "
+            f"{where}(y of dtype {y.dtype}): labels must be integers in [0, {num_classes}). Convert whole numbers "
+            "with y.astype('int32'), and class names with np.unique(y, return_inverse=True)[1]. For regression, use "
             "squared_error."
         )
     if num_classes == 1:
-        raise ValueError(f"{where}(predictions of one class): it is always right; give two classes two logits.")
+        raise ValueError(
+            f"{where}(predictions of one class): the model has only one logit, so its softmax is always 1 and nothing "
+            "is learned. For binary classification, build the model with 2 outputs, one logit per class."
+        )
     kind, whole = jnp.iinfo(y.dtype), y
     if kind.max > 2**31 - 1:  # a cast alone would wrap: 2**32 would become a class, the largest uint32 padding
         whole = y.clip(max(kind.min, -(2**31)), 2**31 - 1)
@@ -70,9 +73,9 @@ def check_classes(where: str, logits: jax.Array, y: jax.Array) -> None:
     if jnp.issubdtype(y.dtype, jnp.integer) and logits.shape[:-1] == y.shape and logits.shape[-1] > 1:
         return
     raise ValueError(
-        f"{where}(y of dtype {y.dtype} and shape {y.shape}, predictions of shape {logits.shape}): it needs an integer "
-        "label for each prediction, and a logit for each class; give two classes two logits, take y.argmax(-1) of "
-        "one-hot rows, and for real targets take another method, such as fedavg."
+        f"{where}(y of dtype {y.dtype} and shape {y.shape}, predictions of shape {logits.shape}): this method needs "
+        "an integer label for each prediction, and a logit for each class (so two logits for two classes). Convert "
+        "one-hot labels with y.argmax(-1). For regression, use another method, such as fedavg."
     )
 
 
@@ -90,8 +93,9 @@ def warn_of_negative_tokens(tokens: Any) -> None:
     if are_tokens and np.any((np.asarray(x) < 0) & (np.asarray(y) >= 0)):
         messages.warn(
             messages.DoubtfulData,
-            "A token of -1 is read as the last token of the vocabulary, which changes all later logits",
-            "Give unknown characters a token of their own, and pad with 0 and the label -1",
+            "The inputs contain a token of -1 at a labelled position. The model reads it as the last token of the "
+            "vocabulary, which changes all later logits",
+            "Give unknown characters their own token id, and pad inputs with 0 and labels with -1",
         )
 
 
@@ -104,8 +108,8 @@ def _warn_of_signs(where: str, y: Any, num_classes: int) -> None:
     if is_concrete(y) and getattr(y, "is_fully_addressable", True) and _are_signs(np.asarray(y), num_classes):
         messages.warn(
             messages.DoubtfulData,
-            f"{where}(y): labels are -1 and 1, and examples with -1 count as having none",
-            "If -1 is a class, number the classes by np.unique(y, return_inverse=True)[1]",
+            f"{where}(y): the labels are -1 and 1, but jfed treats examples with the label -1 as unlabelled",
+            "If -1 is a class, renumber the classes from 0 with np.unique(y, return_inverse=True)[1]",
         )
 
 
@@ -122,8 +126,8 @@ def _warn_before_compiling(where: str, y: Any, num_classes: int) -> None:
     if (largest := np.asarray(labels).max(initial=0)) >= num_classes:
         messages.warn(
             messages.DoubtfulData,
-            f"{where}(model of {num_classes} outputs): labels go up to {largest}, so losses are NaN and such clients "
-            "are dropped",
+            f"{where}(model of {num_classes} outputs): labels go up to {largest}, which is beyond the model's "
+            "outputs, so clients with such labels get a NaN loss and are dropped",
             f"Give the model {int(largest) + 1} outputs, or count classes from 0",
         )
 
@@ -136,7 +140,10 @@ def two(where: str, y: Any) -> tuple[jax.Array, Any]:
     """
     y = y if isinstance(y, jax.Array) else np.asarray(y)
     if y.dtype.kind in "OSU":
-        raise ValueError(f"{where}(y of dtype {y.dtype}): number the classes by np.unique(y, return_inverse=True)[1].")
+        raise ValueError(
+            f"{where}(y of dtype {y.dtype}): the labels must be the numbers 0 and 1. Convert class names with "
+            "np.unique(y, return_inverse=True)[1]."
+        )
     value = y.astype(np.float32)
     missing = unlabelled(value)
     wrong = ~missing & (value != 0) & (value != 1)
@@ -149,11 +156,11 @@ def refuse(what: str, y: Any, wrong: Any, num_classes: int, rows: Any = None) ->
     if not is_concrete(wrong) or not getattr(wrong, "is_fully_addressable", True) or not np.any(wrong):
         return
     place = tuple(np.argwhere(wrong)[0])
-    aside = ", -1 aside" if y.ndim >= 2 else ""
+    aside = " (-1 aside, which marks padding)" if y.ndim >= 2 else ""
     raise ValueError(
-        f"{what}: label {y[place]} at row {place[0] if rows is None else rows[place[0]]} is outside [0, {num_classes})"
-        f"{aside}; count classes from 0, as np.unique(y, return_inverse=True)[1] does, take more classes, or write "
-        f"{NO_LABEL} for no label."
+        f"{what}: label {y[place]} at row {place[0] if rows is None else rows[place[0]]} is outside [0, "
+        f"{num_classes}){aside}; either raise the number of classes, or count classes from 0 with np.unique(y, "
+        f"return_inverse=True)[1]. Mark a missing label with {NO_LABEL}."
     )
 
 
@@ -193,7 +200,8 @@ def ids(where: str, values: Iterable[Hashable], rows: Sequence[int] | None = Non
     for i, one in enumerate(values):
         if is_gap(one):
             raise ValueError(
-                f"{where}: row {i if rows is None else rows[i]} has no id, but {one!r}; give it one, or leave it out."
+                f"{where}: row {i if rows is None else rows[i]} has no id (its value is {one!r}). Fill in the id, or "
+                "remove the row."
             )
     return [spelt(one) for one in values]
 

@@ -81,8 +81,9 @@ def check_apart(where: str, examples: Tree) -> None:
     """Refuses nodes for DP-SGD."""
     if are_nodes(examples):
         raise ValueError(
-            f"{where}: a node enters the gradients of its neighbours, so clipping each example's gradient does not "
-            "bound its influence, and no epsilon holds. Use user-level DP, which protects a client's whole subgraph."
+            f"{where}: in a graph, a node enters the gradients of its neighbours, so per-example clipping does not "
+            "bound its influence and DP-SGD gives no guarantee. Use user-level DP, which protects a client's whole "
+            "subgraph."
         )
 
 
@@ -90,6 +91,6 @@ def check_changeable(where: str, examples: Tree) -> None:
     """Refuses to change inputs that are only the numbers of nodes or graphs."""
     if store_of(examples) is not None:
         raise ValueError(
-            f"{where}: it changes the inputs of single examples, and these lie in a graph. Leave it out, or change the "
-            "graph's `x` or `edges` first."
+            f"{where}: this option changes the inputs of single examples, but here the inputs lie in a graph, where "
+            "it cannot change them. Leave it out, or change the graph's `x` or `edges` before training."
         )

@@ -23,9 +23,9 @@ def check_parts(declaration: Declaration) -> None:
     if declaration.tracks_clients and parts.aggregator is not None and not _is_mean(parts.aggregator):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{name}(aggregator=...): its server tracks the mean of the clients' states, and with any rule but the "
-            "plain mean the two drift apart",
-            "Leave it out, or take a method without such states, such as fedavg",
+            f"{name}(aggregator=...): this method's server state must equal the mean of the client states, and with "
+            "any aggregation rule other than the plain mean the two drift apart",
+            "Remove the aggregator, or use a method without client states, such as fedavg",
         )
 
 
@@ -37,8 +37,9 @@ def check_mean(where: str, summed_as: Summation | None, normalise_by: float | No
     for name, fixed in divisors.items():
         if fixed is not None:
             raise ValueError(
-                f"{where}({name}=...): it divides the sum of messages by a fixed number, and {where} needs their mean "
-                "over the clients that report; leave it out, or in a comparison give privacy=central:EPSILON."
+                f"{where}({name}=...): this argument divides the sum of the clients' messages by a fixed number, but "
+                f"{where} needs their mean over the clients that report, so leave it out. For DP in compare, use "
+                "privacy=central:EPSILON instead."
             )
 
 
@@ -47,14 +48,16 @@ def warn_of_downlink(declaration: Declaration) -> None:
     if not declaration.has_server:
         messages.warn(
             messages.Notice,
-            f"compressed_downlink({declaration.name}): no server sends it a model, so it trains without a downlink",
+            f"compressed_downlink({declaration.name}): this method has no server that sends a model, so downlink "
+            "compression has no effect on it",
             "Give the downlink to the other methods only",
         )
     elif any(getattr(_marks.of(call.function).method, "gradients", False) for call in declaration.calls):
         messages.warn(
             messages.Notice,
-            f"compressed_downlink({declaration.name}): it has no theorem for a compressed downlink, and may diverge",
-            "Take ef21_p, which has one",
+            f"compressed_downlink({declaration.name}): this method has no theorem for a compressed downlink that "
+            "guarantees convergence, and it may diverge",
+            "Use ef21_p, which is proven to converge with a compressed downlink",
         )
 
 
@@ -116,8 +119,10 @@ def warn_that_some_are_absent(declaration: Declaration) -> None:
     """The warning of a method that needs all clients; its round and a run give the same, so that it shows once."""
     messages.warn(
         messages.DoubtfulTraining,
-        f"{declaration.name} needs all clients in each round, and some are absent, so it may miss the optimum",
-        "Let all take part, without dropout, a deadline, or stages that leave some out; or take another method",
+        f"{declaration.name} needs all clients in each round, but some did not take part, so it may not converge to "
+        "the optimum",
+        "Sample all clients, without client dropout, deadlines or client selection, or use a method that allows "
+        "partial participation",
     )
 
 

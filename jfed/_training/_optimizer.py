@@ -39,7 +39,10 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
     if isinstance(given, optax.MultiSteps):
         given = given.gradient_transformation()
     if isinstance(given, str) and name in ("uplink", "compressor"):
-        raise ValueError(f"{where}({name}={given!r}): give an optax transform, such as compress.named({given!r}).")
+        raise ValueError(
+            f"{where}({name}={given!r}): {name} must be an optax transform, not a string. Write "
+            f"compress.named({given!r})."
+        )
     if not all(callable(getattr(given, name, None)) for name in ("init", "update")):  # as optax looks at it
         shown = f"<function {given.__name__}>" if hasattr(given, "__name__") else repr(given)
         raise ValueError(f"{where}({name}={shown}): give an optax optimizer, such as optax.sgd(0.1).")
@@ -53,14 +56,19 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
                 raise
             given = ", ".join(["a gradient", *extra_args])
             raise ValueError(
-                f"{where}({name}): it needs other arguments than {given} ({error}); take another optimizer, such as "
-                "optax.sgd(0.1) or optax.adam(0.001)."
+                f"{where}({name}): it needs other arguments than {given}, which are all that jfed passes to its "
+                f"update ({error}). Use another optimizer, such as optax.sgd(0.1) or optax.adam(0.001)."
             ) from error
         if not isinstance(returned, tuple | list) or len(returned) != 2:
-            raise ValueError(f"{where}({name}): its update returns no pair. End it with `return updates, state`.")
+            raise ValueError(
+                f"{where}({name}): the transform's update function must return a pair. End that function with `return "
+                "updates, state`."
+            )
         updates, state = returned
         if name in _OPTIMIZERS:
-            refuse_messages(f"{where}({name})", updates, "it returns a message of a compressor, and not a step")
+            refuse_messages(
+                f"{where}({name})", updates, "this optimizer returns a compressed message instead of a parameter update"
+            )
         return updates, state
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
@@ -182,7 +190,9 @@ class Message(metaclass=abc.ABCMeta):  # noqa: B024
     """Nodes that stand for an array in a compressed form; their class `register`s here."""
 
 
-def refuse_messages(where: str, updates: Tree, what: str = "it is given a message of a compressor") -> None:
+def refuse_messages(
+    where: str, updates: Tree, what: str = "it got a compressed message, but needs plain arrays"
+) -> None:
     """Raises a `ValueError` if a tree holds compressed arrays."""
     if nodes(updates, Message):
         raise ValueError(f"{where}: {what}. Put compress.decoded() directly after the compressor.")

@@ -12,7 +12,10 @@ from jfed._training._declaration import Declaration
 from jfed._user_code import _variables
 from jfed.core import Algorithm
 
-FIX = "Make it by algorithms.wrapped(method, init=..., round=..., params=...), or by method._replace(round=...)"
+FIX = (
+    "Build the wrapper with algorithms.wrapped(method, init=..., round=..., params=...) or "
+    "method._replace(round=...), so that jfed can see the inner method"
+)
 
 
 def hidden_in(algorithm: Algorithm) -> list[Declaration]:
@@ -35,7 +38,10 @@ def warn_of_time(where: str, algorithm: Algorithm) -> None:
     """Warns if a clock would miss some of the work of a hidden method."""
     for inner in hidden_in(algorithm):
         if inner.works_more():
-            what = f"{where}(algorithm): it hides {inner.name}, whose further gradients then take no time"
+            what = (
+                f"{where}(algorithm): it hides {inner.name} inside a hand-written wrapper, so the simulated time "
+                f"leaves out the extra gradients that {inner.name} computes"
+            )
             messages.warn(messages.DoubtfulTraining, what, FIX)
 
 
@@ -43,7 +49,10 @@ def warn_of_sampling(algorithm: Algorithm) -> None:
     """Warns if the clients of a hidden method had to be drawn from the secret of its server."""
     for inner in hidden_in(algorithm):
         if inner.secret is not None:
-            what = f"the algorithm hides {inner.name}, so the run's key tells who is sampled, and no epsilon holds"
+            what = (
+                f"the algorithm hides {inner.name} inside a hand-written wrapper, so clients are not sampled in "
+                "secret. The run's key reveals who is sampled, so no epsilon holds for DP"
+            )
             messages.warn(messages.NoPrivacyGuarantee, what, FIX)
 
 

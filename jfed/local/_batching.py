@@ -15,7 +15,10 @@ from jfed import _validate, shuffle
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import num_batches, places
 
-_FORM = "give a list of rounds, each a dict from clients to their batches, as in [{0: [[4, 1], [3, 0]], 2: [[1, 0]]}]"
+_FORM = (
+    "batches must be a list of rounds, each a dict from a client to its batches of example indices, as in "
+    "[{0: [[4, 1], [3, 0]], 2: [[1, 0]]}]"
+)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -88,7 +91,10 @@ def table_of(where: str, batches: Any, batch_size: int | None = None) -> np.ndar
         raise ValueError(f"{where}(batches={_validate.shown(batches)}): {_FORM}.")
     longest = max(map(len, listed.values()))
     if batch_size is not None and longest > batch_size:
-        raise ValueError(f"{where}(batch_size={batch_size}): a given batch is longer. Give batch_size={longest}.")
+        raise ValueError(
+            f"{where}(batch_size={batch_size}): the longest batch in `batches` has {longest} examples, more than "
+            f"batch_size. Use batch_size={longest}."
+        )
     table = np.full((*np.max(list(listed), 0) + 1, batch_size or longest), -1, np.int32)
     for place, batch in listed.items():
         table[place][: len(batch)] = batch

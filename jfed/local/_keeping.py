@@ -52,7 +52,7 @@ def cannot_keep(where: str) -> str:
     """The error of something that starts the client optimizer anew, or does not use it."""
     return (
         f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Give it "
-        "keep_optimizer=False, or take another method, such as fedavg."
+        "keep_optimizer=False, or use another method, such as fedavg."
     )
 
 
@@ -65,8 +65,9 @@ def _with_kept_state(where: str, optimizer: optax.GradientTransformation) -> opt
         state = optimizer.init(params)
         if accumulates(state):
             raise ValueError(
-                f"{where}(keep_optimizer=True): optax.MultiSteps and schedule-free optimizers end with a client's last "
-                "step, and cannot continue. Leave out keep_optimizer, or take another optimizer."
+                f"{where}(keep_optimizer=True): optax.MultiSteps and schedule-free optimizers are finalised after a "
+                "client's last step, so their state cannot carry over to the next round. Remove keep_optimizer=True, "
+                "or use another optimizer."
             )
         return Kept(state)
 

@@ -93,9 +93,10 @@ def as_count(count: jax.Array) -> jax.Array:
     if not isinstance(getattr(count, "tangent", None), ad.Zero | None):
         messages.warn(
             messages.DoubtfulTraining,
-            "loss returned a pair whose second part has a gradient, but a pair is (total, count): the count divides "
-            "the gradient, and is not differentiated",
-            f"{TO_LOG}; for weights, jax.lax.stop_gradient(count) gives the same result without this warning",
+            "The second value that the loss returns has a gradient, but jfed assumes that a pair is (total, count), "
+            "where the count only divides the gradient and is not differentiated",
+            f"{TO_LOG}. If the second value is a weight, use jax.lax.stop_gradient(count), which gives the same "
+            "result without this warning",
         )
     return jax.lax.stop_gradient(count)
 
@@ -105,11 +106,17 @@ def summed(terms: dict[str, Any], real: jax.Array) -> Terms:
 
     def one(name: str, term: Any) -> jax.Array:
         if not isinstance(name, str) or name == "loss":
-            raise ValueError(f"loss: it logs a term {name!r}. Name each term by a word other than 'loss'.")
+            raise ValueError(
+                f"loss: the loss function logs a term under the name {name!r}, which is not allowed. Name each term "
+                "with a string other than 'loss'."
+            )
         is_number = isinstance(term, int | float) or hasattr(term, "shape")
         if not is_number or jnp.shape(term) not in ((), real.shape):
             found = f"has the shape {jnp.shape(term)}" if is_number else f"is a {type(term).__name__}"
-            raise ValueError(f"loss: its term {name!r} {found}. Log one number, or one for each example.")
+            raise ValueError(
+                f"loss: the logged term {name!r} {found}. Each term must be a single number, or an array with one "
+                "number per example."
+            )
         return jnp.stack([jnp.sum(jnp.where(real, term, 0), dtype=float), jnp.sum(real, dtype=float)])
 
     return jax.lax.stop_gradient({name: one(name, term) for name, term in terms.items()})

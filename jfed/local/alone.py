@@ -44,7 +44,10 @@ def train(
     """
     _validate.parts("train", work=work, params=params, key=key)
     if work.remake is None:
-        raise ValueError("train(work): this work takes no steps; make it with local.sgd or local.full_batch.")
+        raise ValueError(
+            "train(work): this work has no local optimizer steps, so it cannot train a model. Build the work with "
+            "local.sgd or local.full_batch."
+        )
     params, examples = jax.tree.map(lambda x: jnp.asarray(x, jnp.result_type(x)), (params, examples))
     change = pseudo_gradient(work, Shared(params, examples, key, jnp.asarray(round, jnp.int32)), size)
     return _reverse.as_trained(jax.tree.map(jnp.subtract, params, change))

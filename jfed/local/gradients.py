@@ -74,9 +74,9 @@ def of_loss(loss: Loss) -> Gradient:
         for path, leaf in jax.tree.leaves_with_path(params):
             if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
                 raise ValueError(
-                    f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained; "
-                    "params must be floating. Keep fixed arrays outside them, as models.from_nnx, from_linen and "
-                    "from_equinox do, store counters as floats, and train models.lora of a quantised model."
+                    f"params{jax.tree_util.keystr(path)} has dtype {jnp.result_type(leaf)} and cannot be trained, "
+                    "since gradients need floats. Keep fixed arrays outside params (models.from_nnx does so), and "
+                    "store counters as floats. For a quantised model, train models.lora instead."
                 )
 
         def sums_of(params: Tree, examples: Tree, real: jax.Array, key: jax.Array) -> tuple[Sums, _terms.Terms]:
@@ -136,18 +136,20 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
     shapes = [getattr(x, "shape", type(x).__name__) for x in (values, count)]
     if shapes != [real.shape] * 2:
         found = f"a pair of {shapes[0]} and {shapes[1]}" if two else f"shape {shapes[0]}"
-        cure = {(): "leave out the mean over the batch", (*real.shape, 1): "take [:, 0]"}.get(
-            shapes[0], "take the mean over other axes, reshape labels that broadcast, return nothing else"
+        cure = {(): "leave out the mean over the batch", (*real.shape, 1): "drop the last axis with [:, 0]"}.get(
+            shapes[0],
+            "average over all axes but the batch, reshape labels that broadcast against the predictions, and return "
+            "nothing else",
         )
         raise ValueError(
-            f"loss returned {found} for a batch of {real.shape[0]}: "
-            f"it must return one value an example, shape {real.shape}; {cure}."
+            f"loss returned {found} for a batch of {real.shape[0]}, but it must return one value per example, shape "
+            f"{real.shape}. In the loss function, {cure}."
             + (f" {_terms.TO_LOG}." if isinstance(returned, tuple) else "")
         )
     if two and count.dtype == bool:
         raise ValueError(
-            "loss returned a pair whose second part is bool: a pair is (total, count), and a loss returns nothing "
-            "else; leave it out, or make a count of it with .astype(int)."
+            "loss returned a pair whose second value is boolean, but a pair is (total, count), and a loss returns "
+            "nothing else. Return only the losses, or convert the second value to a count with .astype(int)."
         )
     return values, jnp.where(real, _terms.as_count(count), 0) if two else real
 
@@ -170,9 +172,10 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
     ):
         messages.warn(
             messages.DoubtfulTraining,
-            "loss(params, batch, key): examples of a batch influence each other, and a short batch is filled by "
-            "repeating one",
-            "Let the loss take an argument `real`, [B] bool, and leave out the rows where it is False",
+            "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch "
+            "is filled with copies of one example, so the copies distort the result",
+            "Give the loss an argument `real`, a bool array with one entry per row, and ignore the rows where `real` "
+            "is False",
         )
 
 

@@ -56,7 +56,7 @@ def proximal(mu: float) -> optax.GradientTransformationExtraArgs:
     >>> print(pull.update(jnp.array(1.0), pull.init(jnp.array(0.0)), jnp.array(3.0), anchor=jnp.array(1.0))[0])
     2.0
     """
-    _validate.at_least_zero("proximal", "mu", mu, "0 is FedAvg, 0.01 to 1 are usual")
+    _validate.at_least_zero("proximal", "mu", mu, "mu=0 gives FedAvg, and values from 0.01 to 1 are usual")
     return add(lambda params, anchor, **_: jax.tree.map(lambda w, w_t: mu * (w - w_t), params, anchor))
 
 
@@ -80,8 +80,9 @@ def client_optimizer(where: str, given: Any) -> optax.GradientTransformationExtr
         state = optimizer.init(params)
         if not adds_up and _optimizer.nodes(state, optax.MultiStepsState):
             raise ValueError(
-                f"{where}(optimizer with optax.MultiSteps inside): a client would lose the batches that are left over "
-                "after its last step; make MultiSteps the outermost, optax.MultiSteps(optax.chain(...), k)."
+                f"{where}(optimizer with optax.MultiSteps inside): a client would lose the gradients that are still "
+                "accumulated after its last step. To avoid this, make MultiSteps the outermost transform, as in "
+                "optax.MultiSteps(optax.chain(...), k)."
             )
         return state
 

@@ -34,12 +34,24 @@ def poisson_batches(work: ClientWork, *, largest_rate: float = 1.0) -> ClientWor
     >>> work = poisson_batches(local.sgd(lambda w, x, key: (w - x) ** 2, optax.sgd(0.1), batch_size=10))
     """
     _validate.parts("poisson_batches", work=work)
-    _validate.within("poisson_batches", "largest_rate", largest_rate, 1e-9, 1.0, "1 is no limit")
+    _validate.within(
+        "poisson_batches",
+        "largest_rate",
+        largest_rate,
+        1e-9,
+        1.0,
+        "it caps the probability that an example is in a batch, and 1 sets no cap",
+    )
     marks, remake = _marks.of(work.steps).local_steps, work.remake
     if marks.batching is not None:
-        raise ValueError("poisson_batches(work): it draws its own batches. Leave out drop_last, shuffle and batches.")
+        raise ValueError(
+            "poisson_batches(work): Poisson sampling draws its own batches, but this work sets how batches are "
+            "formed. Leave out drop_last, shuffle and batches in local.sgd."
+        )
     if not marks.shuffles or remake is None or marks.batch_size is None:
-        raise ValueError("poisson_batches(work): this work draws no batches. Make it with local.sgd.")
+        raise ValueError(
+            "poisson_batches(work): this work does not train on mini-batches. Build the work with local.sgd."
+        )
     batch_size = marks.batch_size
 
     def start_fn(shared: Shared, client: Cohort) -> Tree:

@@ -29,9 +29,12 @@ def sam(work: ClientWork, rho: float) -> ClientWork:
     """
     _validate.parts("sam", work=work)
     _validate.at_least_zero("sam", "rho", rho, "0.01 to 0.1 are usual")
-    check_examples("sam", work, "a step takes two gradients of a batch")
+    check_examples("sam", work, "each SAM step computes two gradients on the same batch")
     if work.remake is None:
-        raise ValueError("sam(work): this work takes no steps; make it with local.sgd or local.full_batch.")
+        raise ValueError(
+            "sam(work): this work has no local optimizer steps for SAM to change. Build the work with local.sgd or "
+            "local.full_batch."
+        )
 
     def perturbed(gradient: Gradient) -> Gradient:
         def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:

@@ -99,10 +99,22 @@ def sgd(
     >>> print(work.steps(jnp.array([4, 5])))
     [6 9]
     """
-    _validate.at_least_one("sgd", "batch_size", batch_size, "10 is FedAvg's choice; full_batch uses every example")
-    _validate.at_least_one("sgd", "epochs", epochs, "a straggler does less by its cohort's `steps`")
+    _validate.at_least_one(
+        "sgd",
+        "batch_size",
+        batch_size,
+        "the FedAvg paper uses 10, and local.full_batch trains on all of a client's examples at once",
+    )
+    _validate.at_least_one(
+        "sgd",
+        "epochs",
+        epochs,
+        "to let some clients train less, give the sampler a `steps` function that returns fewer steps",
+    )
     if augment is not None and not callable(augment):
-        raise ValueError(f"sgd(augment={_validate.shown(augment)}): give a function, such as data.augment.crop_flip().")
+        raise ValueError(
+            f"sgd(augment={_validate.shown(augment)}): augment must be a function, such as data.augment.crop_flip()."
+        )
     _validate.flags("sgd", keep_optimizer=keep_optimizer, drop_last=drop_last, shuffle=shuffle)
     given = None if batches is None else table_of("sgd", batches, batch_size)
     batching = Batching(batch_size, drop_last=drop_last, shuffle=shuffle, given=given)
@@ -117,13 +129,18 @@ def sgd(
         has_x = isinstance(examples, Mapping) and "x" in examples
         if not has_x and not hasattr(examples, "shape"):
             raise ValueError(
-                'sgd(augment=...): the examples are no array and have no "x"; give their inputs that name.'
+                "sgd(augment=...): jfed cannot find the inputs to augment, since the examples are not an array and "
+                'have no "x" key. Store the inputs under the key "x".'
             )
         _linked.check_changeable("augment", examples)
         x = examples["x"] if has_x else examples
         # Padding rows would count, and DP-SGD would not bound the influence of an example.
         if influence_each_other(lambda params, x, key: augment(key, x), (), x, key):
-            raise ValueError("sgd(augment=...): it mixes the examples of a batch; do that in a loss that takes `real`.")
+            raise ValueError(
+                "sgd(augment=...): this augmentation mixes the examples of a batch, so padding rows would affect real "
+                "ones. Mix examples inside your loss instead, and give the loss an argument `real` that marks the "
+                "rows which are not padding."
+            )
         if has_x and getattr(examples.get("y"), "ndim", 0) > 2:
             _warn_if_masks_stay(augment, x)
         augmented = augment(key, x)
@@ -159,8 +176,10 @@ def _warn_if_masks_stay(augment: Callable, x: Tree) -> None:
     if change.shape[1:] != x.shape[1:] or np.any(_highest(change) > _highest(change[pixel])):
         messages.warn(
             messages.DoubtfulTraining,
-            "sgd(augment): it moves the pixels of the images, and their masks stay where they are",
-            "Choose one such as colour_jitter, or augment both in your loss",
+            "sgd(augment): this augmentation moves the pixels of the images, but the segmentation masks stay where "
+            "they are",
+            "Use an augmentation that moves no pixels, such as data.augment.colour_jitter(), or augment images and "
+            "masks together in your loss",
         )
 
 
@@ -231,7 +250,12 @@ def full_batch(
     Returns:
       The work of a client.
     """
-    _validate.at_least_one("full_batch", "epochs", epochs, "a straggler does less by its cohort's `steps`")
+    _validate.at_least_one(
+        "full_batch",
+        "epochs",
+        epochs,
+        "to let some clients train less, give the sampler a `steps` function that returns fewer steps",
+    )
     _validate.at_least_one("full_batch", "chunk_size", chunk_size, "a good start is 64")
     _validate.flags("full_batch", keep_optimizer=keep_optimizer)
     work = _full_batch(of_loss(loss), client_optimizer("full_batch", optimizer), epochs, chunk_size)
@@ -302,7 +326,12 @@ def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
     >>> print(work.steps(jnp.array([4, 5, 0])))
     [1 1 1]
     """
-    _validate.at_least_one("stochastic_gradient", "batch_size", batch_size, "32 is usual; gradient uses every example")
+    _validate.at_least_one(
+        "stochastic_gradient",
+        "batch_size",
+        batch_size,
+        "32 is usual, and local.gradient uses all of a client's examples",
+    )
     sums_of = of_loss(loss)
 
     def start_fn(shared: Shared, client: Cohort) -> Carry:

@@ -49,9 +49,10 @@ class Constants:
             if _origin(program, after) is not before:
                 messages.warn(
                     messages.DoubtfulTraining,
-                    f"{self._where}: the module changes {_name(path)}, which is not part of params, so each call "
-                    "starts from its first value",
-                    f"Keep it in {self._place} if the model depends on it, or {advice}",
+                    f"{self._where}: the module changes {_name(path)}, which is not part of params, so the change is "
+                    "lost after each call",
+                    f"If the model needs the new value, store {_name(path)} in {self._place}. To add a term to the "
+                    f"loss, {advice}",
                 )
 
     @functools.cached_property
@@ -84,11 +85,15 @@ class Constants:
         for path, result in zip(paths, program.outvars, strict=False):
             if draws_for([result]) & of_params:
                 raise ValueError(
-                    f"{self._where}: {_name(path)} is made of the first value of a parameter, but is not part of "
-                    f"params and would not follow it; keep it in {self._place}, or compute it in __call__."
+                    f"{self._where}: {_name(path)} is made of the first value of a parameter, and would not be "
+                    f"updated when that parameter is trained. Compute {_name(path)} in __call__, or store it in "
+                    f"{self._place}."
                 )
             if draws_for([result]):
-                messages.note(f"{_name(path)} is no parameter, so it is drawn from the seed 0, whatever the key.")
+                messages.note(
+                    f"{_name(path)} is a random array but not a parameter, so it is always drawn with seed 0, "
+                    "whatever key you pass to init."
+                )
 
 
 def _origin(program: Jaxpr, array: Any) -> Any:

@@ -87,16 +87,20 @@ def _window(x: jax.Array, kernel: jax.Array, strides: int | tuple[int, int], pad
     """Checks the arguments of `conv2d`."""
     if x.ndim != 4 or kernel.ndim != 4 or x.shape[3] != kernel.shape[2]:
         raise ValueError(
-            f"conv2d(x of shape {x.shape}, kernel of shape {kernel.shape}): must be [B, H, W, I] and [h, w, I, O]; "
-            "add the channel axis with x[..., None]; grouped convolutions are lax.conv_general_dilated's."
+            f"conv2d(x of shape {x.shape}, kernel of shape {kernel.shape}): x must be [batch, height, width, in] and "
+            "the kernel [h, w, in, out]. For grey images, add the channel axis with x[..., None]. For grouped "
+            "convolutions, use lax.conv_general_dilated."
         )
     if x.dtype != kernel.dtype:
         raise ValueError(
-            f"conv2d(x of {x.dtype}, kernel of {kernel.dtype}): dtypes must be equal; write x.astype(kernel.dtype)."
+            f"conv2d(x of {x.dtype}, kernel of {kernel.dtype}): the two dtypes must be equal; write "
+            "x.astype(kernel.dtype)."
         )
     steps = strides if isinstance(strides, tuple | list) and len(strides) == 2 else (strides, strides)
     for step in steps:
-        _validate.at_least_one("conv2d", "strides", step, "write 2, or (2, 1) for down and across")
+        _validate.at_least_one(
+            "conv2d", "strides", step, "pass one number such as 2, or a pair such as (2, 1) for down and across"
+        )
     image, size, steps = x.shape[1:3], kernel.shape[:2], tuple(int(step) for step in steps)
     precision = jax.config.jax_default_matmul_precision
     patches: Any = {None: True, "patches": "always", "grouped": False}[_choices.convolutions.value]
@@ -131,8 +135,8 @@ def _pairs(padding: Padding, image: tuple, kernel: tuple, strides: tuple) -> tup
         return (int(top), int(bottom)), (int(left), int(right))
     except (TypeError, ValueError):
         raise ValueError(
-            f"conv2d(padding={padding!r}): must be 'SAME', 'VALID' or ((top, bottom), (left, right)); "
-            "for p on every side write ((p, p), (p, p))."
+            f"conv2d(padding={padding!r}): it must be 'SAME', 'VALID' or ((top, bottom), (left, right)). To pad p "
+            "pixels on every side, write ((p, p), (p, p))."
         ) from None
 
 

@@ -154,8 +154,9 @@ class _Adapter:
         names = set(jax.tree.leaves(given)) or {"batch"}
         if len(names) > 1:
             raise ValueError(
-                f"from_equinox: BatchNorm takes means over the axes {sorted(map(str, names))}. Give all layers one "
-                "axis_name, for the batch; running statistics are averaged over devices with the parameters."
+                f"from_equinox: the BatchNorm layers use different axis names, {sorted(map(str, names))}. Give all of "
+                "them the same single axis_name, for the batch. No device axis is needed, since jfed averages running "
+                "statistics with the parameters."
             )
         return names.pop()
 
@@ -184,8 +185,9 @@ def _without_state(module: Any, x: Tree, keys: jax.Array | None) -> Tree:
         if type(error) is not NameError or error.name is not None:  # Python's own, for a variable that is not defined
             raise
         raise ValueError(
-            "from_equinox: a module without a state sums over a named axis, in which padding rows would count. Take "
-            "eqx.nn.BatchNorm or GroupNorm, or write its vmap yourself and give it to models.from_pair."
+            "from_equinox: this stateless module sums over a named axis, which would include the padding rows of a "
+            "short batch. Use eqx.nn.BatchNorm or GroupNorm instead, or vmap the module yourself and wrap it with "
+            "models.from_pair."
         ) from error
 
 
@@ -216,16 +218,16 @@ def _with_weighted_sums(axis_name: Hashable, weight: jax.Array, eqn: JaxprEqn, o
         return programs.bound(eqn, [(x * weight).astype(jnp.result_type(x)) for x in operands])
     if operations.kind(eqn) & Kind.COLLECTIVE and axis_name in jax.tree.leaves(names):
         raise ValueError(
-            f"from_equinox: {eqn.primitive.name} over the batch would count the padding rows of a short batch. Take "
-            "means, as BatchNorm does."
+            f"from_equinox: {eqn.primitive.name} over the batch axis would include the padding rows of a short batch. "
+            "Reduce over the batch only with means (lax.pmean), as BatchNorm does."
         )
     if not any(bodies.primitives(inner) & _SUMS for inner in bodies.inner(eqn)):
         return programs.bound(eqn, operands)
     holder = bodies.of(eqn)
     if not isinstance(holder, bodies.Call | bodies.Checkpoint):
         raise ValueError(
-            f"from_equinox: a mean over the batch within {eqn.primitive.name} would count the padding rows of a short "
-            "batch. Call BatchNorm outside it, for example in a loop of Python."
+            f"from_equinox: a mean over the batch inside {eqn.primitive.name} would include the padding rows of a "
+            f"short batch. Call BatchNorm outside {eqn.primitive.name}, for example in a Python loop."
         )
     rule = functools.partial(_with_weighted_sums, axis_name, weight)
     body = functools.partial(programs.run, holder.bodies[0], rule=rule)

@@ -49,8 +49,9 @@ def dense_head(model: AnyModel, params: Tree) -> DenseHead:
     if len(kernels) != 1 or [x.shape for x in biases] not in ([], [kernels[0].shape[1:]]):
         shapes = _validate.shown({path: x.shape for path, x in leaves.items()})
         raise ValueError(
-            f"dense_head(model): its head has the parameters {shapes}, and must be one matrix [features, classes] with "
-            "at most a bias; end the model with a dense layer, and name that as its head."
+            "dense_head(model): the head must be one matrix [features, classes] and an optional bias, but it has the "
+            f"parameters {shapes}. End the model with a dense layer, and name that layer with head= when you build "
+            "the model."
         )
     return DenseHead(kernels[0], biases[0] if biases else None)
 

@@ -29,9 +29,14 @@ def mlp(*sizes: int) -> Model:
     {'bias': (10,), 'kernel': (50, 10)}
     """
     if len(sizes) < 2:
-        raise ValueError(f"mlp(*sizes={sizes}): needs at least the numbers of inputs and outputs; write mlp(784, 10).")
+        raise ValueError(
+            f"mlp(*sizes={sizes}): it needs at least two sizes, the numbers of inputs and outputs. For example, write "
+            "mlp(784, 10)."
+        )
     for size in sizes:
-        _validate.at_least_one("mlp", "*sizes", size, "it is a number of inputs, units or outputs")
+        _validate.at_least_one(
+            "mlp", "*sizes", size, "each size is the number of inputs, hidden units or outputs of a layer"
+        )
 
     def apply(params: Tree, x: jax.Array) -> jax.Array:
         return _checked_mlp(sizes, params, x)[1]
@@ -45,11 +50,15 @@ def mlp(*sizes: int) -> Model:
 def _checked_mlp(sizes: tuple[int, ...], params: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:
     found = [params[name]["kernel"].shape for name in sorted(params)] if isinstance(params, dict) else []
     if sorted(found) != sorted(zip(sizes[:-1], sizes[1:], strict=True)):
-        raise ValueError(f"mlp{sizes}: params hold kernels of shapes {found}; make them with this model's init.")
+        raise ValueError(
+            f"mlp{sizes}: the params contain kernels of shapes {found}, which do not match these layer sizes. To get "
+            "matching params, make them with this model's init."
+        )
     if (inputs := math.prod(x.shape[1:])) != sizes[0]:
         raise ValueError(
-            f"mlp{sizes}: x of shape {x.shape} has {inputs} inputs an example, not {sizes[0]}; build the model "
-            f"with {inputs} as its first size or num_features, and keep examples on the first axis."
+            f"mlp{sizes}: x of shape {x.shape} has {inputs} inputs per example, but the model expects {sizes[0]}. "
+            f"Check that the first axis of x is the batch, or build the model with {inputs} as its first size (or "
+            "num_features)."
         )
     return _mlp(params, x)
 
@@ -88,7 +97,7 @@ def fedavg_cnn(num_classes: int = 10) -> Model:
     >>> sum(leaf.size for leaf in jax.tree.leaves(jax.eval_shape(fedavg_cnn().init, jax.random.key(0))))
     1663370
     """
-    _validate.at_least_one("fedavg_cnn", "num_classes", num_classes, "it is the number of labels")
+    _validate.at_least_one("fedavg_cnn", "num_classes", num_classes, "set it to the number of classes in your data")
     return conv_net((28, 28, 1), (32, 64), (512,), num_classes, groups=None)
 
 
@@ -105,16 +114,21 @@ def lenet_gn(image_shape: tuple[int, int, int] = (28, 28, 1), num_classes: int =
     """
     if len(image_shape) != 3 or min(image_shape[:2]) < 4:
         raise ValueError(
-            f"lenet_gn(image_shape={image_shape}): image_shape must be (height, width, channels) with sides of at "
-            "least 4, to survive two pools; use two_nn for smaller inputs."
+            f"lenet_gn(image_shape={image_shape}): image_shape must be (height, width, channels), and its two pooling "
+            "layers need a height and width of at least 4. For smaller inputs, use two_nn."
         )
-    _validate.at_least_one("lenet_gn", "num_classes", num_classes, "it is the number of labels")
+    _validate.at_least_one("lenet_gn", "num_classes", num_classes, "set it to the number of classes in your data")
     return conv_net(image_shape, (16, 32), (64,), num_classes, groups=8)
 
 
 def _check(where: str, num_features: int, num_classes: int) -> None:
-    _validate.at_least_one(where, "num_features", num_features, "it is the product of an example's shape")
-    _validate.at_least_one(where, "num_classes", num_classes, "it is the number of labels")
+    _validate.at_least_one(
+        where,
+        "num_features",
+        num_features,
+        "set it to the product of an example's shape, such as 784 for 28 x 28 images",
+    )
+    _validate.at_least_one(where, "num_classes", num_classes, "set it to the number of classes in your data")
 
 
 def _new_mlp(keys: layers.Keys, *sizes: int) -> Tree:
@@ -125,8 +139,8 @@ def _warn_of_bytes(x: jax.Array) -> None:
     if x.dtype == jnp.uint8 and x.ndim > 2:
         messages.warn(
             messages.DoubtfulData,
-            "uint8 images go from 0 to 255, which is too far for this model to learn",
-            "Divide by 255",
+            "uint8 images have values from 0 to 255, which are too large for this model to train well",
+            "Divide by 255 to scale the images to [0, 1]",
         )
 
 
@@ -140,7 +154,7 @@ def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], poo
     elif math.prod(shape[1:]) == math.prod(image_shape):
         cure = f"write x.reshape{(-1, *image_shape)}"
     else:
-        cure = "build a model for yours, such as lenet_gn(image_shape=(height, width, channels))"
+        cure = "build a model for your image size, such as lenet_gn(image_shape=(height, width, channels))"
     raise ValueError(f"conv_net(x of shape {shape}): the model takes images of shape {tuple(image_shape)}; {cure}.")
 
 
@@ -185,7 +199,7 @@ def conv_net(
     model = from_pair(layers.initialiser(init), apply)
     _marks.add(model.apply, call=layers.call_dense)
     paths = [f"conv_{i}" for i in range(len(channels))] + [f"mlp/dense_{i}" for i in range(len(hidden) + 1)]
-    refusal = submodels.mixing("take a model without it, such as heterofl_cnn or pfllib_cnn")
+    refusal = submodels.mixing("use a model without GroupNorm, such as heterofl_cnn or pfllib_cnn")
     submodels.declared(model, submodels.in_sequence(paths) if groups is None else refusal)
     return with_head(model, features_and_logits, f"mlp/dense_{len(hidden)}")
 

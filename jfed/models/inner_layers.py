@@ -97,11 +97,13 @@ class Layers(Mapping[str, Layer]):
             raise ValueError(f"layers[{name!r}]: {reason}.")
         if not program.places:
             raise ValueError(
-                f"layers[{name!r}]: this model names no layers. Those of models.from_nnx, from_linen and from_torch "
-                "do, and so do jfed's image classifiers."
+                f"layers[{name!r}]: this model names no layers, so jfed cannot look one up. Use a model from "
+                "models.from_nnx, from_linen or from_torch, or one of jfed's image classifiers."
             )
         if path not in program.places:
-            raise ValueError(f"layers[{name!r}]: the model calls no such layer. {methods.suggestion(path, self)}")
+            raise ValueError(
+                f"layers[{name!r}]: the model calls no such layer in its forward pass. {methods.suggestion(path, self)}"
+            )
         return path
 
     def _layer(self, path: str, array_at: Callable[[str, Place], Any], *, measures: bool = False) -> Layer:
@@ -146,8 +148,9 @@ def in_pass_of(layers: Layers, function: Callable[[Tree], Tree]) -> Tree:
         place = program.places[name][side].get(index) if is_alike else None
         if place is None or place.aval.shape != change.shape:
             raise ValueError(
-                f"layer_gradients({name!r}): the work's loss does not apply the model exactly once to the batch. "
-                "Give a function such as loss=lambda batch: models.cross_entropy_of(batch.logits, batch['y'])."
+                f"layer_gradients({name!r}): the training loss does not apply the model exactly once to the batch, so "
+                "this gradient is ambiguous. Pass a loss that does, such as loss=lambda batch: "
+                "models.cross_entropy_of(batch.logits, batch['y'])."
             )
     return program.computed(layers._changes)[0]
 

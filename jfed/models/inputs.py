@@ -39,12 +39,18 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
     """
     _validate.parts("standardised", model=model)
     if normalises_itself(model):
-        raise ValueError("standardised(model): a pretrained model normalises its inputs itself; use it as it is.")
+        raise ValueError(
+            "standardised(model): a pretrained model normalises its inputs itself. Use the model directly, without "
+            "standardised."
+        )
     if isinstance(model, Part):
         return dataclasses.replace(model, model=standardised(model.model, mean, deviation))  # type: ignore[arg-type]
     means, deviations = _by_channel("mean", mean), _by_channel("deviation", deviation)
     if np.any(deviations <= 0):
-        raise ValueError(f"standardised(deviation={deviations.tolist()}): it must be above 0; 1 changes nothing.")
+        raise ValueError(
+            f"standardised(deviation={deviations.tolist()}): each standard deviation must be above 0. Use deviation=1 "
+            "to leave the scale unchanged."
+        )
 
     def apply_fn(params: Tree, x: jax.Array, key: jax.Array | None = None) -> Tree:
         return model.apply(params, _standardise(x, means, deviations), key)
@@ -85,7 +91,8 @@ def _by_channel(name: str, given: ByChannel) -> np.ndarray:
     numbers = np.atleast_1d(np.asarray(given, float))
     if numbers.ndim > 1 or not numbers.size or not np.isfinite(numbers).all():
         raise ValueError(
-            f"standardised({name}={_validate.shown(given)}): give one finite number, or one for each channel."
+            f"standardised({name}={_validate.shown(given)}): {name} must be one finite number, or a list with one "
+            "finite number for each channel."
         )
     return numbers
 
@@ -95,12 +102,16 @@ def _standardise(x: jax.Array, mean: np.ndarray, deviation: np.ndarray) -> jax.A
         if numbers.size not in (1, x.shape[-1]):
             raise ValueError(
                 f"standardised({name} of {numbers.size} channels): x of shape {x.shape} has {x.shape[-1]} in its last "
-                "axis; give a number for each of these, or put the channels last."
+                f"axis, which must be the channel axis. Give {name} one value per channel, or transpose x so that the "
+                "channels come last."
             )
     x = jnp.asarray(x)
     if x.dtype == jnp.uint8:
         if np.any(mean > 1):
-            raise ValueError(f"standardised(mean={mean.tolist()}): bytes become [0, 1]; divide both numbers by 255.")
+            raise ValueError(
+                f"standardised(mean={mean.tolist()}): uint8 images are scaled to [0, 1] first, so mean and deviation "
+                "must be on that scale too; divide both numbers by 255."
+            )
         x = x / 255
     dtype = jnp.result_type(x, float)
     shape = (1,) * (x.ndim - 1) + (-1,)

@@ -124,9 +124,9 @@ def head_path(model: Model) -> str:
     path = _marks.of(model.apply).head
     if path is None:
         raise ValueError(
-            "This model does not say which layer is its head; name it, as in models.from_nnx(make, head='fc') or "
-            "models.from_linen(module, x, head='Dense_1') or models.from_torch(module, x, head='fc'), or build the "
-            "model with models.classifier."
+            "This model does not say which layer is its head (the final classification layer). Name that layer, as in "
+            "models.from_nnx(make, head='fc'), also with from_linen or from_torch, or build the model with "
+            "models.classifier."
         )
     return path
 
@@ -149,8 +149,8 @@ def _features_and_logits_of(model: Model) -> Callable:
         both = [functools.partial(_with_real, apply) for apply in (model.apply, inner) if apply is not None]
         if inner is None or not compute_the_same(both, params, x, key, real):
             raise NoFeatures(
-                "The model's `apply` is a wrapper that its features would bypass. Wrap `features_and_logits` instead, "
-                "and build the model with models.classifier."
+                "This model's `apply` was wrapped, so its features would be computed without the wrapper. Wrap "
+                "`model.features_and_logits` instead, and build the model with models.classifier."
             )
         return Model(model.init, inner).features_and_logits(params, x, key, real)
 
@@ -245,9 +245,12 @@ def chain(*models: Model) -> Model:
     ['0', '1']
     """
     if not models:
-        raise ValueError("chain(): give at least one model.")
+        raise ValueError("chain(): it got no models. Pass at least one model.")
     if any(_marks.of(model.apply).members for model in models):
-        raise ValueError("chain(one_of(...)): it would hide the members. Write one_of(chain(...), chain(...)).")
+        raise ValueError(
+            "chain(one_of(...)): a chain around one_of would hide the members (the different architectures) from the "
+            "method. Put one_of outermost, as in one_of(chain(...), chain(...))."
+        )
 
     def init_fn(key: jax.Array) -> Tree:
         return {str(i): model.init(k) for i, (model, k) in enumerate(zip(models, _keys(key, models), strict=True))}

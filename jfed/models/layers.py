@@ -125,8 +125,8 @@ def call_dense(params: Tree, request: methods.Request, key: jax.Array | None, re
     if f"{request.name}/kernel" not in kernels or request.x is not None or len(request.args) != 1:
         paths = (path.removesuffix("/kernel") for path in kernels)
         raise ValueError(
-            f"call({request.name!r}): in jfed's models it can only call a dense layer. Give its path and one input. "
-            f"{methods.suggestion(request.name, paths)}"
+            f"call({request.name!r}): in jfed's built-in models, call works only for a dense layer. Pass the path of "
+            f"a dense layer and one positional input. {methods.suggestion(request.name, paths)}"
         )
     return dense(functools.reduce(operator.getitem, request.name.split("/"), params), *request.args)
 
@@ -227,7 +227,9 @@ def embed(layer: Tree, tokens: jax.Array) -> jax.Array:
     A token past the vocabulary gives NaN. Negative tokens count from its end, so texts may be padded with -1.
     """
     if not jnp.issubdtype(tokens.dtype, jnp.integer):
-        raise ValueError(f"x of dtype {tokens.dtype}: tokens must be integers; write x.astype(int).")
+        raise ValueError(
+            f"x of dtype {tokens.dtype}: an embedding layer needs integer tokens. Convert them with x.astype(int)."
+        )
     _labels.warn_of_negative_tokens(tokens)
     table = jnp.asarray(layer["embedding"])
     return jnp.take(wide(table), tokens, axis=0)

@@ -139,8 +139,8 @@ def squared_error(model: AnyModel) -> Callable:
     def per_example(prediction: jax.Array, y: jax.Array) -> jax.Array:
         if prediction.shape != y.shape:
             raise ValueError(
-                f"squared_error(y of shape {y.shape}): y must have the predictions' shape {prediction.shape}; "
-                "reshape y, e.g. y[:, None] for one output."
+                f"squared_error(y of shape {y.shape}): y must have the same shape as the predictions, "
+                f"{prediction.shape}. To fix this, reshape y, for example with y[:, None] if the model has one output."
             )
         error = jnp.square(wide(prediction) - wide(y))
         return jnp.mean(error.reshape(error.shape[0], -1), axis=1)
@@ -183,7 +183,10 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
 
     def loss_fn(params: Tree, batch: Tree, key: jax.Array | None = None) -> jax.Array:
         if takes(model.apply, "present") and "x" not in batch:
-            raise ValueError("loss(model): it is cut between parties; take its own `loss`, see split(criterion=...).")
+            raise ValueError(
+                "loss(model): this model is split between parties (vertical FL) and has its own loss. Use model.loss "
+                "instead, and choose the criterion with vertical.split(criterion=...)."
+            )
         x = batch["x"]
         try:
             predictions, sown = _predicted(model, per_example, params, batch, x, key)
@@ -191,7 +194,10 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
             if not hasattr(model, "init_with_output") or "positional argument" not in str(error):
                 raise
             name = type(model).__name__
-            raise ValueError(f"loss(model={name}): adapt a Linen module with models.from_linen(module, x).") from error
+            raise ValueError(
+                f"loss(model={name}): this is a flax Linen module, not a jfed model. Convert it first with "
+                "models.from_linen(module, x)."
+            ) from error
         return auxiliary.added(per_example(predictions, batch["y"]), sown)
 
     def loss_of_real_fn(
@@ -228,7 +234,10 @@ def _without_logits(model: AnyModel) -> Any:
     if isinstance(whole, Pretrained) and whole.architecture.head == "none":
 
         def refuse(*given: Any) -> None:
-            raise ValueError(f"{whole} has no head that jfed computes; load it with classes=, their number.")
+            raise ValueError(
+                f"{whole} has no output head that jfed supports. To add a new head, load it with classes= set to the "
+                "number of classes."
+            )
 
         return types.SimpleNamespace(apply=refuse)
     if isinstance(whole, Pretrained) and whole.architecture.head == "answers":  # its classes are the T positions
@@ -242,12 +251,16 @@ def _score(where: str, logits: jax.Array | Logits, y: jax.Array) -> tuple[jax.Ar
     """Computes negative log-likelihood, hit and validity of every prediction, each float32 of the shape of `y`."""
     if logits.shape[:-1] != y.shape:
         alike = y.ndim == len(logits.shape) and y.shape[:-1] == logits.shape[:-1]
-        cure = "take y.argmax(-1) of one-hot rows, y[..., 0] of a column" if alike else "use -100 where there is none"
+        cure = (
+            "use y.argmax(-1) for one-hot labels, or y[..., 0] for a single column of labels"
+            if alike
+            else "give the label -100 to predictions that have no label"
+        )
         if y.ndim > 1 and logits.shape[2:] == y.shape[1:]:
-            cure = "put the classes last, as models.from_torch(channels_last=True) does"
+            cure = "put the classes last in the model's output, as models.from_torch(channels_last=True) does"
         raise ValueError(
-            f"{where}(y of shape {y.shape}): y must have the shape {logits.shape[:-1]} of the predictions, one integer "
-            f"label a prediction; {cure}."
+            f"{where}(y of shape {y.shape}): y must have the shape {logits.shape[:-1]}, with one integer label per "
+            f"prediction; {cure}."
         )
     y, left_out, wrong = _labels.read(where, y, logits.shape[-1])
     if isinstance(logits, Logits) and _vocabulary.is_split.value:

@@ -36,13 +36,19 @@ def one_of(*members: Model) -> Model:
     """
     if not members or not all(isinstance(member, Model) for member in members):
         kinds = ", ".join(type(member).__name__ for member in members)
-        raise ValueError(f"one_of({kinds}): give one or more Models, such as those of models.from_nnx or from_torch.")
+        raise ValueError(
+            f"one_of({kinds}): the arguments must be one or more Models. Convert a module first with models.from_nnx "
+            "or models.from_torch."
+        )
     if any(map(normalises_itself, members)):  # so nothing may scale the inputs of all members
         members = tuple(member if scales_bytes(member) else _scaling_bytes(member) for member in members)
 
     def init_fn(key: jax.Array, member: int = 0) -> Tree:
         if not _validate.is_whole(member, 0) or member >= len(members):
-            raise ValueError(f"init(member={member!r}): give a Python integer from 0 to {len(members) - 1}.")
+            raise ValueError(
+                f"init(member={member!r}): member is the index of a model in one_of. Pass a Python integer from 0 to "
+                f"{len(members) - 1}."
+            )
         return {str(int(member)): members[member].init(key)}
 
     def apply_to_real_fn(params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None) -> Tree:
@@ -89,7 +95,7 @@ def chosen(members: tuple[Model, ...], params: Tree) -> tuple[Model, Tree]:
     names = list(params) if isinstance(params, dict) else []
     if len(names) != 1 or names[0] not in map(str, range(len(members))):
         raise ValueError(
-            f"one_of: the params have the keys {_validate.shown(names)}, and need exactly one from '0' to "
-            f"'{len(members) - 1}'. Make them with model.init(key, member)."
+            f"one_of: the params have the keys {_validate.shown(names)}, but must have exactly one key, the index of "
+            f"a model from '0' to '{len(members) - 1}'. Create the params with model.init(key, member)."
         )
     return members[int(names[0])], params[names[0]]

@@ -202,14 +202,15 @@ def from_linen(
     others = collections.keys() - {"params", "batch_stats", *(source.collection for source in sources)}
     if "_overwrite_with_gradient" in others:
         raise ValueError(
-            f"from_linen({type(module).__name__}): its scales for fp8 are updated through their gradients, which jfed "
-            "would leave out. Take plain layers, and models.mixed_precision for 16 bits."
+            f"from_linen({type(module).__name__}): the module has fp8 layers, whose scales are updated through their "
+            "gradients, and jfed does not support that. Use ordinary layers, with models.mixed_precision if you want "
+            "16-bit computation."
         )
     if sown := [name for name in sorted(others) if not _needs_collection(trained, sample, collections, name)]:
         raise ValueError(
-            f"from_linen({type(module).__name__}): the module makes the collections {sown}, which are neither "
-            "parameters nor running statistics and would be lost. If it sows auxiliary losses there, name them as in "
-            f"losses={sown[0]!r}; otherwise sow into 'intermediates'."
+            f"from_linen({type(module).__name__}): the module creates the collections {sown}, which would be lost, "
+            "since they are neither parameters nor running statistics. If they contain auxiliary losses, pass "
+            f"losses={sown[0]!r}. Otherwise sow into 'intermediates'."
         )
     fixed = _fixed_arrays.FixedCollections(variables_from, {name: collections[name] for name in others})
     has_statistics = "batch_stats" in collections

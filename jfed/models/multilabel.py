@@ -46,8 +46,9 @@ def binary_metrics(model: AnyModel) -> Callable:
 def _totals(logits: jax.Array, y: jax.Array) -> dict[str, tuple[jax.Array, jax.Array]]:
     if logits.shape not in (y.shape, (*y.shape, 1)):
         raise ValueError(
-            f"binary_cross_entropy(y of shape {y.shape}): the logits have the shape {logits.shape}. Give one logit for "
-            "each label, or use cross_entropy for classes."
+            f"binary_cross_entropy(y of shape {y.shape}): the logits have the shape {logits.shape}, which does not "
+            "match y. Make the model return one logit for each binary label, or use cross_entropy if y contains class "
+            "indices."
         )
     logits, y = tree.wide(logits).reshape(y.shape), tree.wide(y)
     counts = (y >= 0).astype(logits.dtype)

@@ -35,7 +35,9 @@ def word_lstm(vocabulary_size: int, *, embedding: int = 96, hidden: int = 256) -
     1356144
     """
     for name, size in {"vocabulary_size": vocabulary_size, "embedding": embedding, "hidden": hidden}.items():
-        _validate.at_least_one("word_lstm", name, size, "leave it out for the paper's")
+        _validate.at_least_one(
+            "word_lstm", name, size, "the paper uses vocabulary_size=10000, embedding=96 and hidden=256"
+        )
 
     def init(keys: nn.Keys) -> Tree:
         return {

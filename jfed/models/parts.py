@@ -211,10 +211,13 @@ def lora(
     """
     _validate.at_least_one("lora", "rank", rank, "8 is usual")
     _validate.positive("lora", "alpha", alpha, "twice the rank is usual")
-    _validate.within("lora", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.05")
+    _validate.within("lora", "dropout", dropout, 0.0, 1.0, "use 0.0 for no dropout, or a typical value such as 0.05")
     shares = isinstance(model, Pretrained)
     if dropout and not shares:
-        raise ValueError(f"lora(dropout={dropout}): only models of models.pretrained have it; leave it out.")
+        raise ValueError(
+            f"lora(dropout={dropout}): LoRA dropout is supported only for transformers from models.pretrained. Remove "
+            "the dropout argument."
+        )
     matrices = {path: x for path, x in _checked("lora", model, params).items() if x.ndim == 2}
     if shares:
         matrices = {path: x for path, x in matrices.items() if path.startswith("block_")}
@@ -222,13 +225,16 @@ def lora(
     paths = _selected("lora", "at", matrices, (lambda path: True) if at == "all" else at)
     layers = {path.removesuffix("/kernel"): path for path in paths}
     if not layers:
-        raise ValueError(f"lora(at): it selects no matrix among {_validate.shown(list(matrices))}; name one.")
+        raise ValueError(
+            "lora(at): `at` selects no matrix of the model. Set it to one or more of these weight matrices: "
+            f"{_validate.shown(list(matrices))}."
+        )
     if not shares and any(matrices[path].dtype.itemsize < 4 for path in paths):
         messages.warn(
             messages.DoubtfulTraining,
-            "lora(params in half precision): this model is given W + A B in the dtype of W, where small changes are "
-            "rounded away",
-            "Give float32 parameters, jfed.tree.wide(params)",
+            "lora(params in half precision): the LoRA update A B is added to the frozen weights W in their 16-bit "
+            "dtype, so small updates are rounded away",
+            "Convert the parameters to float32 with jfed.tree.wide(params)",
         )
 
     converted = _marks.of(model.apply).torch
@@ -345,7 +351,10 @@ def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
     """
     part = _part("only", model, params, lambda key: {}, lambda whole, own: whole, trains)
     if not part.trains:
-        raise ValueError("only(trains): it selects no parameter; name some, such as 'bias' or 'head'.")
+        raise ValueError(
+            "only(trains): `trains` selects no parameter, so nothing would be trained. Name the parameters to train, "
+            "such as trains='bias' or trains='head'."
+        )
     return part
 
 
@@ -363,10 +372,15 @@ def together(**parts: Part) -> Part:
     """
     first = next(iter(parts.values()), None)
     if first is None or any(not isinstance(part, Part) or part.model is not first.model for part in parts.values()):
-        raise ValueError("together(...): give parts of one model by name, as in shared=models.lora(model, params).")
+        raise ValueError(
+            "together(...): the arguments must be PEFT modules of the same base model. Pass each by keyword, as in "
+            "together(shared=models.lora(model, params), ...)."
+        )
     trains = [path for part in parts.values() for path in part.trains]
     if twice := [path for path in trains if trains.count(path) > 1]:
-        raise ValueError(f"together(...): two parts train {twice[0]}; give one of them trains=().")
+        raise ValueError(
+            f"together(...): two of the PEFT modules both train {twice[0]}. Build one of the two with trains=()."
+        )
 
     def init(key: jax.Array) -> Tree:
         return {name: part.init(jax.random.fold_in(key, i)) for i, (name, part) in enumerate(parts.items())}
@@ -403,7 +417,10 @@ def frozen_paths() -> dict[int, str]:
 
 def _published_model(where: str, model: Any) -> Pretrained:
     if not isinstance(model, Pretrained):
-        raise ValueError(f"{where}(model={type(model).__name__}): it needs a transformer of models.pretrained(name).")
+        raise ValueError(
+            f"{where}(model={type(model).__name__}): {where} works only on a pretrained transformer. Load one with "
+            "models.pretrained(name)."
+        )
     return model
 
 
@@ -414,7 +431,7 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
     if getattr(model, "new", ()) and (paths or trains is None):
         paths = [path for path in arrays if path in paths or path.startswith("head/")]
     if packed := [path for path in paths if _quantised.is_quantised(arrays[path])]:
-        raise ValueError(f"{where}(trains): it selects {packed[0]}, but {_quantised.FROZEN}")
+        raise ValueError(f"{where}(trains): it selects {packed[0]} for training, but {_quantised.FROZEN}")
     shapes = jax.tree.map(jnp.shape, jax.eval_shape(init, jax.random.key(0)) | {path: arrays[path] for path in paths})
     _closures.warn_of_copies(where, params)
 
@@ -428,8 +445,9 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
         if found != shapes:
             path = min(found.items() ^ shapes.items())[0]
             raise ValueError(
-                f"{where}(...): {path} has the shape {found.get(path)} in the params and {shapes.get(path)} in this "
-                "part; give the params of a part with the same settings."
+                f"{where}(...): {path} has the shape {found.get(path)} in the params, but this PEFT module expects "
+                f"{shapes.get(path)} (None means absent). Pass params from a PEFT module that was built with the same "
+                "settings."
             )
         whole = _changed(whole, {path: given.pop(path) for path in paths}, lambda old, new: new.astype(old.dtype))
         return into(whole, given)
@@ -442,9 +460,15 @@ def _checked(where: str, model: Any, params: Tree) -> Arrays:
     """The arrays of a model that can be frozen."""
     _validate.parts(where, model=model, params=params)
     if isinstance(model, Part):
-        raise ValueError(f"{where}(model=Part): make each part of the whole model, and join them by models.together.")
+        raise ValueError(
+            f"{where}(model=Part): this model is already a PEFT module, and PEFT modules cannot be nested. Build each "
+            "one from the base model, and combine them with models.together."
+        )
     if tree.has_running(params):
-        raise ValueError(f"{where}: running statistics would stay fixed; take a model that normalises by layers.")
+        raise ValueError(
+            f"{where}: the model has running statistics (BatchNorm), which would not be updated in a frozen model. "
+            "Use a model with LayerNorm or GroupNorm instead."
+        )
     return _quantised.by_path(params)
 
 
@@ -455,7 +479,9 @@ def _selected(where: str, argument: str, arrays: Arrays, selection: Selection) -
     found = {name: [path for path in arrays if f"/{name}/" in f"/{path}/"] for name in _validate.listed(selection)}
     if unknown := [name for name, paths in found.items() if not paths]:
         names = ", ".join(sorted({name for path in arrays for name in path.split("/")}))
-        raise ValueError(f"{where}({argument}={unknown[0]!r}): no path has this name; choose among {names:.400}.")
+        raise ValueError(
+            f"{where}({argument}={unknown[0]!r}): no parameter path contains this name. Choose among {names:.400}."
+        )
     return [path for path in arrays if any(path in paths for paths in found.values())]
 
 

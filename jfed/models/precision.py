@@ -93,8 +93,8 @@ def precision_name(where: str, precision: Any) -> str:
     name = jnp.dtype(precision).name if isinstance(precision, type | jnp.dtype) else precision
     if not isinstance(name, str) or name not in PRECISIONS:
         raise ValueError(
-            f"{where}(precision={_validate.shown(precision)}): give 'bfloat16', or 'float16' for a GPU without "
-            "bfloat16, such as a T4; 'float32' changes nothing."
+            f"{where}(precision={_validate.shown(precision)}): this precision is not supported. For mixed precision "
+            "give 'bfloat16', or 'float16' on a GPU without bfloat16, such as a T4. For full precision give 'float32'."
         )
     return name
 
@@ -111,11 +111,14 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
         return model._replace(functions=lambda axes: jax.tree.map(transform, model.functions(axes)), predict=predict)
     _validate.parts(where, model=model)
     if hasattr(model, "init_with_output"):
-        raise ValueError(f"{where}(model={type(model).__name__}): adapt a Linen module with models.from_linen first.")
+        raise ValueError(
+            f"{where}(model={type(model).__name__}): this is a flax Linen module, not a jfed model. Convert it first "
+            "with models.from_linen(module, x)."
+        )
     if hasattr(model, "loss"):
         raise ValueError(
-            f"{where}(model={type(model).__name__}): its own `loss` would stay as it is; apply {where} to the "
-            "networks that it is made of."
+            f"{where}(model={type(model).__name__}): this model has its own `loss`, which {where} would not affect. "
+            f"Apply {where} to each of the networks that you build this model from."
         )
     changed = Model(model.init, like(model.apply))
     _marks.add(changed.apply, call=transform(methods.passed_on(model)))

@@ -189,11 +189,17 @@ def logits_among(classes: int) -> Callable:
         outputs = in_order(found)
         fitting = [name for name, x in outputs.items() if classes in (*x.shape[1:2], *x.shape[1:][-1:])]
         if len(outputs) != 1 and not fitting:
-            raise refusal(f"none of the outputs {[*outputs]} has {classes} classes. Pick one by from_torch(output=...)")
+            raise refusal(
+                f"none of the module's outputs {[*outputs]} has {classes} classes, so jfed cannot tell which is the "
+                "prediction. Select it with from_torch(output=...)"
+            )
         name = (fitting or [*outputs])[0]
         if len(outputs) > 1 and name not in shown:
             shown.add(name)
-            messages.note(f"The module's output {name} is its prediction. For another, use from_torch(output=...).")
+            messages.note(
+                f"The module has several outputs, and jfed uses output {name} as the prediction. To choose another "
+                "output, use from_torch(output=...)."
+            )
         return outputs[name]
 
     return pick
@@ -201,7 +207,10 @@ def logits_among(classes: int) -> Callable:
 
 def _of_images(make: Callable, classes: int, shape: Sequence[int], normalises: bool) -> Model:
     if len(shape) != 3:
-        raise ValueError(f"The model takes images of (height, width, channels), and these inputs are {tuple(shape)}.")
+        raise ValueError(
+            "This model needs images of shape (height, width, channels), but each input has the shape "
+            f"{tuple(shape)}. Reshape the inputs, or use a model that is not for images."
+        )
     example = np.random.default_rng(0).random((2, shape[2], *shape[:2]))
     model = from_torch(make, example, output=logits_among(classes), channels_last=True)
     _marks.add(model.apply, normalises_images=normalises)
@@ -210,5 +219,7 @@ def _of_images(make: Callable, classes: int, shape: Sequence[int], normalises: b
 
 def _converted(where: str, model: Any) -> Any:
     if origin_of(model) is None:
-        raise ValueError(f"{where}(model): this model was not written in PyTorch. Give one of models.from_torch.")
+        raise ValueError(
+            f"{where}(model): this model was not converted from PyTorch. Pass a model that models.from_torch returned."
+        )
     return origin_of(model)

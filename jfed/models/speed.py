@@ -49,7 +49,10 @@ def with_cpu_kernels(function: Callable[..., Tree]) -> Callable[..., Tree]:
     [[[3. 6.]]]
     """
     if not callable(function):
-        raise ValueError(f"with_cpu_kernels(function={type(function).__name__}): give a function, such as model.apply.")
+        raise ValueError(
+            f"with_cpu_kernels(function={type(function).__name__}): the argument must be a function, such as "
+            "model.apply."
+        )
     with_kernels = _cpu.with_kernels(function, always=True)
 
     @functools.wraps(function)
@@ -60,9 +63,9 @@ def with_cpu_kernels(function: Callable[..., Tree]) -> Callable[..., Tree]:
             cause = error
         function(*args, **kwargs)  # raises the error again if it is the function's own
         raise ValueError(
-            "with_cpu_kernels(function): flax NNX cannot change or transform a module from outside the function. Pass "
-            "the state of `graph, state = nnx.split(...)`, call `nnx.merge(graph, state, copy=True)` inside, and "
-            "return `nnx.state(...)`."
+            "with_cpu_kernels(function): the function changes or transforms an NNX module that was created outside "
+            "it, which flax does not allow. Split the module with `graph, state = nnx.split(...)`, and pass state as "
+            "an argument. Inside, call `nnx.merge(graph, state, copy=True)` and return `nnx.state(...)`."
         ) from cause
 
     return _marks.in_place_of(function, checked)

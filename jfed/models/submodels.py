@@ -66,11 +66,18 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
     >>> model = with_units(model, {"first": (None, "hidden"), "second": ("hidden", None)}, jnp.ones((1, 3)))
     """
     if not isinstance(model, Model):
-        raise ValueError(f"with_units(model={type(model).__name__}): give a models.Model, such as from_nnx returns.")
+        raise ValueError(
+            f"with_units(model={type(model).__name__}): model must be a models.Model. Convert a module first, for "
+            "example with models.from_nnx."
+        )
     for path, entry in layers.items():
         names = entry if isinstance(entry, tuple) and len(entry) == 2 else (entry,)
         if not all(name is None or isinstance(name, str) for name in names):
-            raise ValueError(f"with_units(layers={{{path!r}: {entry!r}}}): give (inputs, outputs), one name, or None.")
+            raise ValueError(
+                f"with_units(layers={{{path!r}: {entry!r}}}): each entry must name a layer's units with strings. For "
+                "a layer with weights give (inputs, outputs), for a norm layer give one name, and for a layer that is "
+                "never cut give None."
+            )
     layers = dict(layers) if _marks.of(model.apply).torch is None else _OutputsFirst(layers)
     _try_out(model, layers, sample)
 
@@ -98,7 +105,10 @@ def in_sequence(paths: list[str]) -> Layers:
 
 def mixing(fix: str) -> str:
     """The reason why a model with GroupNorm has no sub-models."""
-    return f"its GroupNorm mixes channels, so a masked model would differ from a narrow one; {fix}."
+    return (
+        "jfed cannot cut sub-models from this model, because GroupNorm mixes channels that a sub-model keeps with "
+        f"those that it drops; {fix}."
+    )
 
 
 def layers_of(where: str, model: Any) -> Layers:
@@ -106,11 +116,17 @@ def layers_of(where: str, model: Any) -> Layers:
     _validate.parts(where, model=model)
     layers = _marks.of(model.apply).units
     if layers is None:
-        raise ValueError(f"{where} needs a model that declares its hidden units; name them with models.with_units.")
+        raise ValueError(
+            f"{where} cuts sub-models, so it needs to know the model's hidden units. Declare them with "
+            "models.with_units(model, layers, sample)."
+        )
     if isinstance(layers, str):
         raise ValueError(f"{where}(model): {layers}")
     if not names_of(layers):
-        raise ValueError(f"{where}(model): it has no hidden units to leave out; take a deeper model, such as two_nn.")
+        raise ValueError(
+            f"{where}(model): the model has no hidden units, so no smaller sub-model can be cut from it. Use a model "
+            "with a hidden layer, such as two_nn."
+        )
     return layers
 
 
@@ -129,8 +145,9 @@ def widths(layers: Layers, params: Tree) -> dict[str, int]:
         shortest = min(found, key=found.__getitem__)
         if odd := [axis for axis, length in found.items() if length % found[shortest]]:
             raise ValueError(
-                f"with_units(layers): {name!r} has {found[shortest]} units on {shortest}, and {found[odd[0]]} on "
-                f"{odd[0]}; give different units different names."
+                f"with_units(layers): the hidden layer that you named {name!r} has {found[shortest]} units on "
+                f"{shortest}, and {found[odd[0]]} on {odd[0]}. These sizes do not match, so use a different name for "
+                "each set of hidden units."
             )
     return {name: min(lengths[name].values()) for name in sorted(lengths)}
 
@@ -244,7 +261,10 @@ def _layer_at(layers: Layers, path: str) -> str:
     spellings = [path, *(path.removeprefix(collection) for collection in _COLLECTIONS)]
     holding = [layer for layer in layers if any(f"{one}/".startswith(f"{layer}/") for one in spellings)]
     if not holding:
-        raise ValueError(f"with_units(layers): no entry covers {path!r}; add its layer, with None if it is never cut.")
+        raise ValueError(
+            f"with_units(layers): no entry covers {path!r}. Add this parameter's layer to `layers`, with the value "
+            "None if sub-models always keep the whole layer."
+        )
     return max(holding, key=len)
 
 
@@ -270,7 +290,10 @@ def _try_out(model: Model, layers: Layers, sample: Tree) -> None:
     first = jax.jit(model.init)(key)
     if unused := layers.keys() - {_layer_at(layers, path) for path in tree.by_path(first)}:
         paths = _validate.shown(list(tree.by_path(first)))
-        raise ValueError(f"with_units(layers): no parameters are below {min(unused)!r}; choose from the paths {paths}.")
+        raise ValueError(
+            f"with_units(layers): the model has no parameters under the path {min(unused)!r}. Use the layers of these "
+            f"parameter paths: {paths}."
+        )
 
     def shaken(x: jax.Array) -> np.ndarray:  # a layer that starts at 0 would hide what comes before it
         return (np.asarray(x) + draw.normal(0, 0.3 / math.sqrt(math.prod(x.shape[:-1])), x.shape)).astype(x.dtype)
@@ -286,7 +309,7 @@ def _try_out(model: Model, layers: Layers, sample: Tree) -> None:
         for one, other in zip(output(params, held, True), output(params, held, False), strict=True):
             if np.max(np.abs(np.subtract(one, other))) > 1e-4 * np.max(np.abs(other)):
                 raise ValueError(
-                    "with_units(layers): units outside a sub-model change its output, as under GroupNorm and "
-                    "LayerNorm, which mix channels; take BatchNorm or no norm, name the inputs of every layer that "
-                    "reads hidden units, and flatten images with channels last."
+                    "with_units(layers): in a test, units outside a sub-model change its output. Replace GroupNorm "
+                    "and LayerNorm, which mix channels, with BatchNorm or no norm. Also name the inputs of every "
+                    "layer that reads hidden units, and flatten images with channels last."
                 )

@@ -49,9 +49,9 @@ def fast_convolutions(module: Any) -> Any:
     if left:
         messages.warn(
             messages.SlowOrLarge,
-            f"fast_convolutions: {', '.join(left)} stay unchanged: not 2-D, or with groups, dilation, precision or "
-            "preferred_element_type",
-            "Train them with clients.lanes(1)",
+            f"fast_convolutions: the layers {', '.join(left)} stay unchanged, because the fast version supports only "
+            "2-D convolutions without groups, dilation, precision or preferred_element_type",
+            "If training is slow, train one client at a time with client_map=clients.lanes(1)",
         )
     return module
 

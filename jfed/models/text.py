@@ -61,7 +61,9 @@ def transformer(
     """
     sizes = {"vocabulary_size": vocabulary_size, "width": width, "layers": layers, "heads": heads, "context": context}
     _check("transformer", sizes)
-    _validate.within("transformer", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
+    _validate.within(
+        "transformer", "dropout", dropout, 0.0, 1.0, "use 0.0 for no dropout, or a typical value such as 0.1"
+    )
     if width % heads:
         raise ValueError(
             f"transformer(width={width}): width must be a multiple of heads={heads}; "
@@ -101,8 +103,8 @@ def check_length(x: jax.Array, context: int) -> None:
     """Raises a `ValueError` if the sequences [B, T] have more tokens than there are positions."""
     if x.shape[1] > context:
         raise ValueError(
-            f"transformer(context={context}): the sequence has {x.shape[1]} tokens, at most {context} "
-            "have a position; cut the sequence or build the model with a longer context."
+            f"transformer(context={context}): the sequence has {x.shape[1]} tokens, but the model has positions for "
+            f"only {context}. Shorten the sequence, or build the model with a longer context."
         )
 
 
@@ -204,4 +206,4 @@ def run_recurrent(cell: Callable, num_states: int, layer: Tree, u: jax.Array) ->
 
 def _check(where: str, sizes: dict[str, int]) -> None:
     for name, value in sizes.items():
-        _validate.at_least_one(where, name, value, "it is the size of an array or a number of layers")
+        _validate.at_least_one(where, name, value, "it sets a size of the model")

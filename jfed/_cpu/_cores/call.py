@@ -203,7 +203,10 @@ class _JittedRound(Jitted):
 
 def _check_on_device(leaves: list) -> None:
     if any(isinstance(x, tree.OffDevice) for x in leaves):
-        raise ValueError("round(state): its client states are off the device; call run.step(method, state, ...).")
+        raise ValueError(
+            "round(state): the client states are stored off the device, so round cannot be called directly. Call "
+            "run.step(method, state, cohort, key) instead."
+        )
 
 
 def _signature(args: tuple) -> tuple:
@@ -226,8 +229,8 @@ def _cut(trace: Any, values: list, donated: range) -> Plan | None:
 def _left_whole_on_errors() -> contextlib.AbstractContextManager:
     """If the program itself is at fault, `jax.jit` says so."""
     return unread.reading(
-        "Clients train on one core. For all cores, call jfed.mesh.use_cores() first and give "
-        "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1))"
+        "So clients train on one core. To use all cores, call jfed.mesh.use_cores() first, and give "
+        "client_map=clients.sharded(jfed.mesh.make(), clients.lanes(1)) to the method"
     )
 
 

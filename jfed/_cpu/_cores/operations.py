@@ -103,7 +103,7 @@ def check_version() -> None:
         return lax.map(lambda parts: side_by_side(jnp.add, x, parts), x)
 
     if not holds_map(jax.make_jaxpr(jax.jit(rounds))(jax.ShapeDtypeStruct((2, 2), jnp.float32)).jaxpr):
-        raise NotImplementedError("its calls or loops have a new form")
+        raise NotImplementedError("this version of JAX traces calls or loops in a form that jfed does not know")
 
 
 def read(closed: jex.ClosedJaxpr) -> Body:

@@ -142,14 +142,15 @@ def _register(dtype: str, is_wanted: Callable[[], bool]) -> _Outcome:
     except Exception as error:  # whatever it is, XLA's operations still work
         reason = str(error) or type(error).__name__
         notice = (
-            f"models and robust aggregators are slower without jfed's CPU kernels ({reason}); "
-            "install gcc or clang, check CC and JFED_CACHE, or set JFED_KERNELS=0 to hide this line."
+            "models and robust aggregators are slower without jfed's CPU kernels, which could not be built "
+            f"({reason}). To build them, install gcc or clang, and check the environment variables CC and JFED_CACHE. "
+            "To hide this note, set JFED_KERNELS=0."
         )
         return _Outcome(False, notice)
     if why_not_kept is None:
         return _Outcome(True)
     notice = (
-        f"every process builds the CPU kernels again, because the cache cannot be used ({why_not_kept}); "
-        "set JFED_CACHE to a folder that only you can write."
+        f"every process compiles jfed's CPU kernels again, because the cache cannot be used ({why_not_kept}). To keep "
+        "the kernels, set JFED_CACHE to a folder that only you can write to."
     )
     return _Outcome(True, notice)

@@ -81,7 +81,7 @@ def load(c_type: str, is_wanted: Callable[[], bool] = lambda: True) -> Library:
       Exception: of any type, whose text says why there is no library.
     """
     if not hasattr(os, "getuid"):
-        raise OSError("they need Linux, macOS or WSL")
+        raise OSError("the kernels need Linux, macOS or WSL")
     try:
         return Library(_load_from(_machine.cache_folder() / "kernels", c_type, is_wanted))
     except OSError as error:  # also of the compiler, since a full disk makes it fail

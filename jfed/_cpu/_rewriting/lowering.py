@@ -67,7 +67,11 @@ def _on_cpus(context: Any, *operands: Any, jaxpr: ClosedJaxpr, kernels: bool, ca
         try:
             jaxpr = _rewritten(jaxpr, kernels, _kernels.can_call(context), carried)
         except Exception as error:
-            unread.warn(error, "A CPU trains more slowly")
+            unread.warn(
+                error,
+                "So the program runs without jfed's CPU optimisations. Training is correct but runs more slowly, and "
+                "you need not do anything",
+            )
     return _as_it_is(context, *operands, jaxpr=jaxpr)
 
 

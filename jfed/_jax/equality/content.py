@@ -35,7 +35,9 @@ class Traced:
         try:
             self._content = content(self.program)
         except Exception as error:
-            unread.warn(error, "Each evaluation compiles anew")
+            unread.warn(
+                error, "So each evaluation is compiled again. This only costs time, and you need not do anything"
+            )
             self._content = object()
         self._hash = hash(self._content)
 

@@ -35,7 +35,9 @@ _NEEDS_VALUE = (  # each before its bases
     jax.errors.TracerIntegerConversionError,
     jax.errors.NonConcreteBooleanIndexError,
 )
-_IN_PYTHON = "only the client of algorithms.eager and the round of algorithms.in_python run as plain Python"
+_IN_PYTHON = (
+    "Only the client function of algorithms.eager and the round function of algorithms.in_python run as plain Python"
+)
 
 Calls = set[tuple]
 """The file, the last line and the last column of some calls."""
@@ -115,8 +117,8 @@ def round_in_python(where: str, round: Callable, state: Any, argument: str = "ro
     if (read := _first_read(entries, changes, set(), is_traced=False)) is not None:
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}({argument}): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}, which is "
-            "outside its state, so a resumed run and the next seed would differ",
+            f"{where}({argument}): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}. jfed "
+            "neither saves nor resets this value, so a resumed run or the next seed would give different results",
             "Draw from `server.rng`" if read.is_draw and argument == "round" else "Keep it in `state`",
         )
 
@@ -143,14 +145,14 @@ def _refuse_impure(entries: list[tuple[Any, str]], before: Snapshot, unseeded: C
     start = f"{_named(read.function, argument)} at {Path(read.file).name}:{read.line}"
     if read.is_draw:
         raise Impure(
-            f"{start} draws from a generator of the host by `{read.text}`, and the compiled program would repeat that "
-            "one draw for all clients and rounds. Draw by jax.random from the key that the function gets, such as "
-            f"client.key, batch.key or server.key; {_IN_PYTHON}."
+            f"{start} draws from a generator outside JAX with `{read.text}`, so the compiled program would reuse one "
+            "draw for all clients and rounds. Use jax.random with the key that the function gets, such as client.key, "
+            f"batch.key or server.key. {_IN_PYTHON}."
         )
     raise Impure(
-        f"{start} reads `{read.text}`, a Python variable that changes only while JAX traces, and not in each round. "
-        "Keep it in `state=` or `memory=` of algorithms.build or in the state of an optax transform, or count by "
-        f"server.round; {_IN_PYTHON}."
+        f"{start} reads `{read.text}`, a Python variable that would change only once, when JAX traces the code, and "
+        "not in each round. Keep the value in `state=` or `memory=` of algorithms.build or in an optax state, or "
+        f"count rounds with server.round. {_IN_PYTHON}."
     )
 
 
@@ -168,8 +170,9 @@ def _explained(error: Exception, entries: list[tuple[Any, str]]) -> NeedsValue |
     kind = next(kind for kind in (*_NEEDS_VALUE, IndexError, RuntimeError, Exception) if isinstance(error, kind))
     return _needs_value_as(kind)(
         f"{_named(frames[own[-1]][0].f_code.co_name, argument)} at {Path(lines[0][0]).name}:{lines[0][1]} needs the "
-        "value of a traced array, as numpy, scikit-learn, float(), .item(), `if`, a shape and a boolean mask do. Use "
-        f"jax.numpy and jnp.where, and --debug or run.debug to look at values; {_IN_PYTHON}."
+        "value of an array that JAX is tracing, for example for numpy, scikit-learn, float(), .item(), `if`, a shape "
+        "or a boolean mask. Use jax.numpy and jnp.where instead, and inspect values with --debug or run.debug. "
+        f"{_IN_PYTHON}."
     )
 
 

@@ -39,7 +39,10 @@ def has_gpu() -> bool:
 def note(queries: int, reason: str) -> None:
     """Says once for each length and reason why a GPU uses plain JAX; the reason follows "cuDNN's kernel"."""
     if has_gpu():
-        _note_once(f"attention over {queries} tokens is computed in plain JAX, since cuDNN's kernel {reason}")
+        _note_once(
+            f"attention over {queries} tokens is computed in plain JAX (correct, but slower), since cuDNN's kernel "
+            f"{reason}"
+        )
 
 
 _note_once = functools.cache(messages.note)

@@ -48,10 +48,12 @@ def attended(
 ) -> jax.Array | Declined:
     """Computes `operation.attend` by the kernel, if that can and should be done."""
     if isinstance(standard, str):
-        return Declined(f"is not used with {standard}")
+        return Declined(f"does not support {standard}")
     dtype = _dtype_of_kernel(q)
     if dtype is None:
-        return Declined(f"takes 16 bits, not {q.dtype.name}")
+        return Declined(
+            f"takes 16 bits, not {q.dtype.name}. To use the kernel, train with models.mixed_precision(model)"
+        )
     if reason := _misfit(q, k, v, axis, standard, hidden.mask):
         return Declined(reason)
     if standard.window is not None and standard.window >= k.shape[axis]:
@@ -81,18 +83,21 @@ def _misfit(
 ) -> str | None:
     """Why the kernel does not take operands of these types, if it does not."""
     if q.ndim != 4 or k.ndim != 4 or any(map(jax.export.is_symbolic_dim, (*q.shape, *k.shape))) or not q.size:
-        return "takes arrays with four axes of fixed lengths"
+        return "needs non-empty arrays with four axes of fixed lengths"
     heads, queries, keys = 2 if axis == -3 else 1, q.shape[axis], k.shape[axis]
     if not q.dtype == k.dtype == v.dtype or k.shape != v.shape or len(q) != len(k) or q.shape[heads] % k.shape[heads]:
-        return "takes queries, keys and values of one dtype and of matching shapes"
+        return "needs queries, keys and values with the same dtype and matching shapes"
     if min(queries, keys) < _SHORTEST:
-        return f"is used from {_SHORTEST} tokens"
+        return f"is used only for sequences of at least {_SHORTEST} tokens"
     if standard.causal and queries != keys:
-        return "is causal only with as many keys as queries"
+        return "supports causal attention only with as many keys as queries"
     if mask is not None and mask.shape[2:] != (queries, keys):
-        return "takes only masks with an entry for each query and key. For padding, give key_value_seq_lengths"
+        return (
+            "supports only masks with an entry for each query and key. To mask padding, pass key_value_seq_lengths "
+            "instead"
+        )
     if any(jax.typeof(x).sharding.spec[dim] for x in (q, k, v) for dim in (axis, -1)):
-        return "can be split over an explicit axis only by examples and heads"
+        return "can be sharded over an explicit mesh axis only by examples and heads"
     return None
 
 
@@ -119,9 +124,10 @@ def _agrees(case: _Case) -> bool:
     elif probe.result() <= _TOLERANCE * float(jnp.finfo(case.dtype).eps):
         return True
     else:
-        reason = f"is off by {probe.result():.1%}"
+        reason = f"is off by {probe.result():.1%} in a test against plain JAX"
     messages.note(
-        f"attention over {case.queries} tokens in {case.dtype} is computed in plain JAX, since cuDNN's kernel {reason}"
+        f"attention over {case.queries} tokens in {case.dtype} is computed in plain JAX (correct, but slower), since "
+        f"cuDNN's kernel {reason}"
     )
     return False
 

@@ -54,7 +54,7 @@ def _standard(options: Mapping[str, Any]) -> Standard | str:
         return Standard(scale, is_causal)
     earlier, later = options["local_window_size"]
     if not all(isinstance(side, numbers.Integral) and int(side) >= 0 for side in (earlier, later)):
-        return "a window whose sides are arrays or negative"
+        return "a sliding window whose sizes are arrays or negative"
     if later > 0 and not is_causal:
         return "a window over later tokens"
     return Standard(scale, causal=True, window=int(earlier) + 1)

@@ -131,7 +131,7 @@ def _primitive(name: str, plain: Callable, kernel: Callable | None, *, operands:
         if kernel is not None and not may_run_elsewhere:
             call, of_arrays = functools.partial(kernel, standard=standard), labels(Operation(name, {}, shapes))
             return partitioning.lowered(context, arrays, call, of_arrays, "_".join(map(str, (name, *standard))))
-        blocks.note(shapes[0][-3], "is not exported" if may_run_elsewhere else "has no derivative in forward mode")
+        blocks.note(shapes[0][-3], "cannot be exported" if may_run_elsewhere else "has no derivative in forward mode")
         return mlir.lower_fun(plain)(context, *arrays, standard=standard)
 
     primitive.def_impl(plain)

@@ -13,7 +13,7 @@ from jfed.core import Tree
 from jfed.models import _buffers
 from jfed.models._from_flax import _flax
 
-_TO_SOW = "sow an auxiliary loss and name it by losses="
+_TO_SOW = "sow the term and name its collection with the argument losses="
 
 
 class FixedArrays(_buffers.Constants):

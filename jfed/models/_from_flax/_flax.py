@@ -130,15 +130,15 @@ def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None
         return given
     if getattr(layer, "axis_name", None) is not None:
         raise ValueError(
-            f"{name}(axis_name={layer.axis_name!r}): a mean over devices would count padding rows of a short batch; "
-            "leave out axis_name, since running statistics are averaged with the parameters."
+            f"{name}(axis_name={layer.axis_name!r}): a mean over devices would include the padding rows of a short "
+            "batch. You can leave out axis_name, since jfed averages running statistics together with the parameters."
         )
     if (pooled := _pooled.get()) is not None and x.shape[:1] == pooled.shape:
         real = pooled
     if x.shape[:1] != real.shape:
         raise ValueError(
-            f"{name}(x of shape {x.shape}): the first axis must be the batch of {real.size}, so that padding rows can "
-            "be excluded; BatchNorm takes inputs of any rank, so call it before axes are merged."
+            f"{name}(x of shape {x.shape}): the first axis of x must be the batch of {real.size} examples, so that "
+            "jfed can exclude padding rows. BatchNorm accepts inputs of any rank, so call it before axes are merged."
         )
     rows = real.reshape(-1, *[1] * (x.ndim - 1))
     return rows if given is None else rows & jnp.asarray(given, bool)
@@ -146,8 +146,9 @@ def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None
 
 def _refuse(layer: Any) -> None:
     raise ValueError(
-        f"{type(layer).__name__} keeps running statistics, but cannot exclude the padding rows of a short batch; "
-        "give its __call__ an argument mask, a bool array of shape [B, 1, ...], None if all rows count."
+        f"{type(layer).__name__} keeps running statistics, but cannot exclude the padding rows of a short batch. Give "
+        "its __call__ an argument mask (a bool array [B, 1, ...], or None for all rows), and count only the rows "
+        "where mask is True."
     )
 
 

@@ -29,14 +29,17 @@ def checked(where: str, head: Any, params: Tree) -> str:
     if not found:
         some = sorted(layers, key=lambda path: path.count("/"))[:12]
         raise ValueError(
-            f"{where}(head={head!r}): the module has no such submodule with parameters; name the one that takes the "
-            f"features as input, such as one of {', '.join(some)}."
+            f"{where}(head={head!r}): the module has no such submodule with parameters. Set head to the layer that "
+            f"maps the features to the output, such as one of {', '.join(some)}."
         )
     return found[0]
 
 
 def _missing(head: str) -> ValueError:
-    return ValueError(f"head={head!r}: the module did not call it; name the submodule that takes the features.")
+    return ValueError(
+        f"head={head!r}: this submodule exists, but the forward pass did not call it. Set head to the layer that maps "
+        "the features to the output."
+    )
 
 
 # NNX: the class of the head is replaced.
@@ -80,8 +83,8 @@ def watched_in_linen(head: str | None) -> Iterator[None]:
         if context.method_name == "__call__" and layer.scope is not None and "/".join(layer.path) == head:
             if not layer.is_mutable_collection(COLLECTION):
                 raise ValueError(
-                    f"head={head!r}: the features cannot leave flax's vmap or scan; put that into a plain module, and "
-                    "name this as the head."
+                    f"head={head!r}: this layer runs inside flax's vmap or scan, which its input features cannot "
+                    "leave. Wrap the vmap or scan in a plain module, and name that module as the head."
                 )
             layer.put_variable(COLLECTION, COLLECTION, (*args, *rest.values())[0])
         return call(*args, **rest)

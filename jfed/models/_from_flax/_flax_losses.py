@@ -38,9 +38,15 @@ def sources_of(where: str, losses: Losses, *, takes_types: bool) -> tuple[Source
         elif takes_types and isinstance(entry, type):
             sources.append(Source(entry))
         else:
-            raise ValueError(f"{where}(losses={losses!r}): give 'collection' or 'collection/name', or a list of these.")
+            raise ValueError(
+                f"{where}(losses={losses!r}): it must say where the module sows its auxiliary losses. Pass a string "
+                "'collection' or 'collection/name', or a list of such strings."
+            )
     if any(source.collection in ("params", "batch_stats") for source in sources):
-        raise ValueError(f"{where}(losses={losses!r}): this collection holds the model. Sow into another one.")
+        raise ValueError(
+            f"{where}(losses={losses!r}): 'params' and 'batch_stats' contain the model itself, not auxiliary losses. "
+            "Sow the losses into another collection, such as 'losses', and name that collection here."
+        )
     return tuple(sources)
 
 
@@ -101,8 +107,8 @@ def _report(where: str, sown: Mapping[Source, Mapping[str, jax.Array]], advice: 
         if source.is_certain and not named:
             what = f"nothing named {source.name!r}" if source.name else "nothing"
             raise ValueError(
-                f"{where}(losses=...): in training the module sows {what} into {source.collection!r}. "
-                f"Give the collection and the name that it passes to `sow`.{advice}"
+                f"{where}(losses=...): in training the module sows {what} into {source.collection!r}. Set losses to "
+                f"the 'collection/name' that the module passes to `sow`.{advice}"
             )
         losses |= named
     if losses:

@@ -34,7 +34,10 @@ _ROUNDING = 8  # units in the last place, by which parameters and inputs are cha
 _MARGIN = 10  # times that effect
 _ROWS = 2
 _SMALL_BATCH = 2**15  # entries of an example, up to which its passes cost less than a graph for fewer rows
-_KEEP_WEIGHTS = "Let train() and eval() leave the weights as they are, and merge an adapter after to_state_dict"
+_KEEP_WEIGHTS = (
+    "Make train() and eval() leave the weights unchanged. If they merge an adapter, merge it after "
+    "models.to_state_dict instead"
+)
 
 
 def check(
@@ -68,11 +71,15 @@ def check(
                 doubts = found.doubts()
                 break
         if graphs and batch is example:
-            messages.note(f"from_torch has not checked {type(module).__name__}, which fails on its example in PyTorch.")
+            messages.note(
+                f"from_torch could not check that the converted {type(module).__name__} agrees with PyTorch, because "
+                "the module fails in PyTorch on the example input. To get the check, pass a batch of real inputs as "
+                "the example."
+            )
     for name, x in module.named_parameters():
         if x.is_complex() and x.requires_grad:
-            what = f"JAX's gradient by the complex parameter {name} is the conjugate of PyTorch's"
-            words = f"{what}. Keep its real and imaginary parts as two parameters"
+            what = f"JAX's gradient with respect to the complex parameter {name} is the conjugate of PyTorch's"
+            words = f"{what}. Store the real and imaginary parts as two real parameters"
             doubts |= {Quantity(training, "parameter", name): words for training in (True, False)}
     return doubts
 
@@ -136,7 +143,9 @@ class _Comparison:
         read = {name for graph in self._graphs.values() for name in graph.reads}
         if moving := [name for name in self._first.moving if name in read]:
             what = f"the buffer {moving[0]} changes with each call in PyTorch, and would stay fixed in JAX"
-            raise lines.refusal(f"{what}. Give it its final shape and a float dtype, and change it by copy_")
+            raise lines.refusal(
+                f"{what}. Create the buffer with its final shape and a float dtype, and update it in place with copy_()"
+            )
         if self._first.has_own_seed:
             raise lines.refusal(exporting.OWN_SEED)
 
@@ -174,7 +183,7 @@ class _Comparison:
         """The words of a refusal, and the calls that it points to."""
         training, kind, _ = quantity
         mode = "train()" if training else "eval()"
-        what = f"in {mode} mode, {_named(quantity)} would differ from PyTorch's"
+        what = f"in {mode} mode, {_named(quantity)} would differ from PyTorch's after conversion to JAX"
         if frames := self._graphs[training].gradient_call:
             return f"{what}, since {exporting.INNER_GRADIENT}", list(frames)
         if changed := self._first.changed_by_mode[training]:
@@ -182,18 +191,31 @@ class _Comparison:
         in_jax = self._replays[training].in_jax
         if in_jax and quantity not in self._by_operation[None]:
             blamed = next((one for one in in_jax if quantity in self._by_operation[one]), next(iter(in_jax)))
-            fix = "Compute with real numbers and with integers below 2**31"
+            fix = "Avoid complex numbers in this operation, and keep integers below 2**31"
             if self._graphs[training].is_users(blamed):
-                fix = "Correct its function in operations=, also for complex numbers if it gets any"
-            return f"{what}, since the operation {blamed} does in JAX. {fix}", lines.of_node(in_jax[blamed])
+                fix = "Correct your JAX function for this operation in operations=, also for any complex inputs"
+            return f"{what}, since the operation {blamed} behaves differently in JAX. {fix}", lines.of_node(
+                in_jax[blamed]
+            )
         if kind in ("output", "buffer") and self._first.strayed:
             what = f"{what}, since {self._first.strayed[0]} changes in training and would stay fixed in JAX"
-            return f"{what}. Make it a float buffer of its final shape with its own memory, and change it by copy_", []
+            return (
+                f"{what}. Make it a float buffer of fixed shape that shares no storage with another tensor, and "
+                "update it with copy_()",
+                [],
+            )
         if kind in ("input", "parameter"):
-            fix = "Change gradients only by detach(), as in x + (f(x) - x).detach()"
-            return f"{what}. {fix}, and not by detach_(), requires_grad_(), copies, hooks or an autograd.Function", []
-        fix = "Compute all that depends on parameters in forward, keep a state in float buffers of a fixed shape"
-        return f"{what}. {fix}, and clone a tensor that comes from .data or from numpy", []
+            fix = "To change a gradient, use only detach(), as in x + (f(x) - x).detach()"
+            return (
+                f"{what}. {fix}. jfed cannot convert gradient changes by detach_(), requires_grad_(), copies, hooks "
+                "or an autograd.Function",
+                [],
+            )
+        fix = (
+            "Compute everything that depends on parameters inside forward, keep any state in float buffers of fixed "
+            "shape"
+        )
+        return f"{what}. {fix}, and clone tensors that come from .data or from numpy", []
 
 
 def _graphs(module: torch.nn.Module, graph_of: Callable[[bool, Shapes], Graph], shapes: Shapes) -> dict[bool, Graph]:
@@ -208,7 +230,9 @@ def _graphs(module: torch.nn.Module, graph_of: Callable[[bool, Shapes], Graph], 
     constants -= {name for name, x in module.named_parameters() if x.requires_grad}
     for name, x in trial.fingerprints(module).items():
         if name in constants and x != before.get(name):
-            raise lines.refusal(f"train() or eval() changes {name}, which would stay fixed in JAX. {_KEEP_WEIGHTS}")
+            raise lines.refusal(
+                f"calling train() or eval() changes {name}, but this tensor would stay fixed in JAX. {_KEEP_WEIGHTS}"
+            )
     return graphs
 
 
@@ -236,7 +260,7 @@ def _named(quantity: Quantity) -> str:
         return "the output" if quantity.name == "0" else f"output {quantity.name}"
     if quantity.kind == "buffer":
         return f"the buffer {quantity.name}"
-    return f"the gradient by {'input ' * (quantity.kind == 'input')}{quantity.name}"
+    return f"the gradient with respect to {'input ' * (quantity.kind == 'input')}{quantity.name}"
 
 
 def _differing(found: Trial) -> list[Quantity]:

@@ -40,7 +40,10 @@ def example_tensor(x: Any, floats: torch.dtype) -> torch.Tensor:
     """An input on the CPU, with at least two rows for BatchNorm; an array gets PyTorch's usual dtype."""
     found = _torch.tensor(x)
     if not found.ndim or not len(found):
-        raise ValueError("from_torch(example): every input needs the batch as its first axis. Give one or more rows.")
+        raise ValueError(
+            "from_torch(example): an input in the example is a scalar or is empty. Give every input a first axis for "
+            "the batch, with one or more rows."
+        )
     is_image = not torch.is_tensor(x) and found.dtype == torch.uint8 and found.ndim > 2
     if found.is_floating_point() or is_image:
         found = found.to(floats) / (255 if is_image else 1)
@@ -81,7 +84,10 @@ def called(module: torch.nn.Module, x: Tree, output: Any) -> Tree:
         return plain(getattr(found, output) if is_field else found[output])
     except (LookupError, AttributeError, TypeError):
         shapes = jax.tree.map(lambda x: list(x.shape), plain(found))
-        raise lines.refusal(f"the module returns {shapes}, which has no output={output!r}. Name one of these") from None
+        raise lines.refusal(
+            f"the module returns {shapes}, which has no entry for output={output!r}. Set output to an index or key of "
+            "this result"
+        ) from None
 
 
 @contextlib.contextmanager

@@ -130,8 +130,8 @@ class _Loss:
         values: list[Any] = [loss, *terms.values()] if isinstance(terms, Mapping) else [None]
         if not all(torch.is_tensor(x) and (x.numel() == 1 or x.shape == _rows_of(examples)) for x in values):
             raise lines.refusal(
-                "a loss returns a tensor with one value, or one for each example. To log terms, return (loss, "
-                "{'name': tensor})"
+                "the loss function must return a tensor with a single value, or with one value per example. To log "
+                "further terms, return (loss, {'name': tensor})"
             )
         self.terms = list(terms)
         return [x.mean() for x in values]
@@ -169,9 +169,10 @@ class _Loss:
         except (padding.Unmasked, lines.NotConverted) as error:
             messages.warn(
                 messages.DoubtfulTraining,
-                "torch_loss: the last batch of a client is filled with copies of one example, which count in this "
-                f"loss, since {str(error).removeprefix('from_torch: ').partition('. ')[0]}",
-                "Reduce over the batch by sum, mean or a product of matrices, or let the batch size divide the clients",
+                "torch_loss: a client's last batch is padded with copies of one example, which count in this loss. "
+                f"jfed cannot exclude them, since {str(error).removeprefix('from_torch: ').partition('. ')[0]}",
+                "Reduce over the batch only with sum, mean or a matrix product, or use a batch size that divides "
+                "every client's number of examples",
             )
             return plain
         return padded
@@ -193,7 +194,9 @@ class _Loss:
         tolerance = _TOLERANCE * torch.finfo(self._floats).eps if self._floats.itemsize < 4 else _TOLERANCE_OF_FLOAT32
         if np.isfinite(wanted) and not np.isclose(found, wanted, rtol=tolerance, atol=1e-6):
             gap = abs(float(found) - float(wanted))
-            raise padding.Unmasked(f"the loss of a short batch differs by {gap:.2g} from PyTorch's {float(wanted):.4g}")
+            raise padding.Unmasked(
+                f"the loss of a padded test batch differs by {gap:.2g} from PyTorch's value of {float(wanted):.4g}"
+            )
 
 
 def _rows_of(examples: Tree) -> tuple[int, ...]:
@@ -242,8 +245,9 @@ class Losses:
         is_model = self.converted.is_params
         if not any(map(is_model, jax.tree.leaves(trained, is_model))):
             raise ValueError(
-                "torch_loss: the trained parameters hold no whole model of the module. Train {'model': params, 'own': "
-                "yours}, and choose what moves by `trains`."
+                "torch_loss: the trained parameters do not contain all parameters of the PyTorch module. Train a tree "
+                "with the whole model, such as {'model': params, 'own': extra}, and select the parameters to update "
+                "with `trains`."
             )
         examples = self.converted.examples_in(request)
         parts = trained, next(filter(is_model, sent), None), context, examples, extras
@@ -270,7 +274,9 @@ def _refuse_tracers(function: Callable) -> None:
         for name, value in variables:
             if isinstance(value, jax.core.Tracer):
                 raise methods.TracedVariable(
-                    f"torch_loss: the function reads {name}, which JAX is tracing. Give that value as the context."
+                    f"torch_loss: the function reads {name} from an enclosing scope, but JAX is tracing that value, "
+                    "so PyTorch cannot use it. Pass the value as the context, which the function gets as its fourth "
+                    "argument."
                 )
 
 

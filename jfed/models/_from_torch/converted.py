@@ -93,7 +93,10 @@ class Converted:
         tensors = {name: x for name, x in exporting.tensors_of(self.module).items() if self._first_names[name] == name}
         trained = {name for name, x in self.module.named_parameters() if x.requires_grad}
         if changed := trained & self._training.updates.keys():
-            what = f"the module changes its parameter {min(changed)} in place. Compute the new value without storing it"
+            what = (
+                f"the module changes its parameter {min(changed)} in place during forward, which jfed cannot convert. "
+                "Compute the new value in a local variable, and leave the parameter unchanged"
+            )
             raise lines.refusal(what, lines.of_node(self._training.updates[min(changed)]))
         self._own = {name: x for name, x in tensors.items() if name in trained or name in self._training.updates}
         self._fixed = {name: _torch.array(x) for name, x in tensors.items() if name not in self._own}
@@ -187,8 +190,9 @@ class Converted:
         for name, x in self._fixed.items():
             if name not in self._training.counters and x.tobytes() != arrays[name].tobytes():
                 raise ValueError(
-                    f"from_state_dict: {name} is frozen in the model, and has other values in this state. Load the "
-                    "state into the module, and convert that with pretrained=True."
+                    f"from_state_dict: {name} is frozen in the converted model, but has different values in this "
+                    "state dict. Load the state dict into the PyTorch module, and convert the module again with "
+                    "from_torch(..., pretrained=True)."
                 )
         return self.params(arrays)
 
@@ -223,8 +227,9 @@ class Converted:
             shape = getattr(found.get(_path(name)), "shape", None)
             if shape != tuple(x.shape):
                 raise ValueError(
-                    f"{name} has the shape {shape} in the params, and {tuple(x.shape)} in the PyTorch module. Give the "
-                    "params of this model, such as method.params(state) or models.from_state_dict(model, state_dict)."
+                    f"{name} has the shape {shape} in the params (None means absent), but {tuple(x.shape)} in the "
+                    "PyTorch module. Pass params that belong to this model, such as method.params(state) or "
+                    "models.from_state_dict(model, state_dict)."
                 )
         return {name: found[_path(name)] for name in self._own}
 
@@ -242,8 +247,9 @@ class Converted:
         if apart := [name for name in copies if drawn[name].flat[:100].tobytes() != starts[name]]:
             messages.warn(
                 messages.DoubtfulModel,
-                f"from_torch: {copies[apart[0]]} is a frozen copy of {apart[0]}, but each seed draws only the latter",
-                "Give a module instead of its class, with pretrained=True",
+                f"from_torch: {copies[apart[0]]} is a frozen copy of {apart[0]}, but each seed initialises only "
+                f"{apart[0]} again, so the two will start with different values",
+                "To keep them equal, pass an instance of the module instead of its class, with pretrained=True",
             )
 
     def _materialised(self, module: torch.nn.Module) -> torch.nn.Module:
@@ -260,8 +266,8 @@ class Converted:
         layers = [name for name, layer in self.module.named_modules() if name and list(layer.parameters())]
         if str(head).replace("/", ".") not in layers:
             raise ValueError(
-                f"from_torch(head={head!r}): the module has no such submodule with parameters. Name the one that takes "
-                f"the features as input, such as one of {', '.join(layers[-6:])}."
+                f"from_torch(head={head!r}): the module has no such submodule with parameters. Set head to the layer "
+                f"that maps the features to the output, such as one of {', '.join(layers[-6:])}."
             )
         return head.replace("/", ".")
 
@@ -309,7 +315,10 @@ class Converted:
             x = self._structure.unflatten([x.clone() for x in tensors])
             predictions = calling.called(module, x, self.options.output)
         if self._head and not calls:
-            raise lines.refusal(f"the module did not call head={self._head!r}. Name the layer that it calls last")
+            raise lines.refusal(
+                f"the module did not call head={self._head!r} in its forward pass. Set head to the last layer that "
+                "forward calls"
+            )
         return calls[-1][1] if calls else None, predictions
 
     def _export(
@@ -331,7 +340,10 @@ class Converted:
             found = graph.Graph(exporting.Caller(self.module, call), tensors, table)
         if not training and found.reading_rows:
             name = found.reading_rows[0]
-            what = f"the buffer {name} keeps inputs in eval() mode, and evaluation has no state. Make it an input"
+            what = (
+                f"the buffer {name} stores values from the inputs in eval() mode, but in jfed evaluation has no state "
+                "between calls. Pass that value to forward as an input instead"
+            )
             raise lines.refusal(what, lines.of_node(found.updates[name]))
         count = structures[-1].num_leaves
         if hooks:
@@ -384,8 +396,13 @@ class Converted:
         arrays, inputs = agreement.guarded(doubts, training, arrays, inputs)
         exported = self._methods.exported(method, training, shapes)
         if training and (lost := exported.graph.updates.keys() - self._training.updates.keys()):
-            what = f"{method.name} changes {min(lost)}, which forward does not, so it would stay fixed"
-            raise lines.refusal(f"{what}. Call its layer in forward too, and pick the prediction by output=")
+            what = (
+                f"{method.name} changes the buffer {min(lost)}, but forward does not, and jfed updates only the "
+                "buffers that forward changes"
+            )
+            raise lines.refusal(
+                f"{what}. Call the buffer's layer in forward too, and select the prediction with from_torch(output=...)"
+            )
         outputs, new = exported.outputs(arrays, inputs, key, real)
         return exported.structure.unflatten([self._shown(False, y) for y in outputs]), new
 
@@ -414,22 +431,32 @@ class Converted:
             list(tree.by_path(one)) for one in (calling.plain(x), self._structure.unflatten(self._example))
         )
         if given != wanted and (len(given), len(wanted)) != (1, 1):
-            raise ValueError(f"The PyTorch model gets the inputs {given}, and its example had {wanted}. Give those.")
+            raise ValueError(
+                f"The PyTorch model gets the inputs {given}, but the example given to from_torch had the inputs "
+                f"{wanted}. Pass inputs with the same structure as the example."
+            )
         return list(map(self._input, leaves, self._example))
 
     def _input(self, x: Any, like: torch.Tensor) -> jax.Array:
         x = jnp.asarray(_torch.array(x) if torch.is_tensor(x) else x)
         if any(map(jax.export.is_symbolic_dim, x.shape)):
-            raise ValueError("A PyTorch model needs known sizes. Export it for one size, or use models.to_state_dict.")
+            raise ValueError(
+                "A model converted from PyTorch cannot take inputs with symbolic shapes. Export it for one fixed "
+                "input shape, or move the weights back to PyTorch with models.to_state_dict."
+            )
         if x.dtype == jnp.uint8 and like.is_floating_point() and x.ndim > 2:
             x = x.astype(graph.dtype_of(like)) / 255
         if jnp.issubdtype(x.dtype, jnp.floating) and not like.is_floating_point():
-            raise ValueError("The PyTorch model gets floats where its example had integers. Give an example of floats.")
+            raise ValueError(
+                "The PyTorch model gets a float input, but the example given to from_torch had integers there. Pass "
+                "integers, or convert the module again with an example of floats."
+            )
         x = jnp.moveaxis(x, -1, 1) if self.has_channels_last(x) else x
         if x.ndim == like.ndim > 3 and x.shape[1] != like.shape[1] and sorted(x.shape[1:]) == sorted(like.shape[1:]):
             raise ValueError(
-                f"The PyTorch module would get images {list(x.shape)}, and its example was {list(like.shape)}. Convert "
-                f"it with channels_last={not self.options.channels_last}."
+                f"The PyTorch module would get images of shape {list(x.shape)}, but the example had the shape "
+                f"{list(like.shape)}, with the channels on another axis. Convert the module with from_torch(..., "
+                f"channels_last={not self.options.channels_last})."
             )
         return x
 
@@ -455,13 +482,17 @@ def _example_for(module: torch.nn.Module, example: Tree, channels_last: bool) ->
     leaves, structure = jax.tree.flatten(calling.plain(example))
     if not leaves or len(leaves) < len(jax.tree.leaves(example)):
         raise ValueError(
-            "from_torch(example): give a batch of inputs, such as torch.zeros(2, 3, 32, 32), or a tuple or dict of "
-            "batches. Other arguments need a default in forward."
+            "from_torch(example): the example must be a batch of inputs, such as torch.zeros(2, 3, 32, 32), or a "
+            "tuple or dict of such batches. Give any other argument of forward a default value, and leave it out of "
+            "the example."
         )
     dtypes = [x.dtype for x in (*module.parameters(), *leaves) if torch.is_tensor(x) and x.is_floating_point()]
     tensors = [calling.example_tensor(x, dtypes[0] if dtypes else torch.float32) for x in leaves]
     if channels_last and _image_rank(tensors) < 3:
-        raise ValueError("from_torch(channels_last=True): the example has no channels and positions. Leave it out.")
+        raise ValueError(
+            "from_torch(channels_last=True): the example has fewer than 3 axes, so there is no channel axis to move. "
+            "Remove channels_last=True."
+        )
     return tensors, structure
 
 
@@ -470,4 +501,7 @@ def _note_modes(module: torch.nn.Module) -> None:
     evaluating = {name: layer for name, layer in module.named_modules() if module.training and not layer.training}
     module.train()
     if names := [name for name, layer in evaluating.items() if layer.training]:
-        messages.note(f"{names[0]} is in eval() mode, and training calls train(). To keep it so, override train().")
+        messages.note(
+            f"The submodule {names[0]} is in eval() mode, but jfed calls train() on the whole module for training. To "
+            "keep the submodule in eval() mode, override the module's train()."
+        )

@@ -30,14 +30,17 @@ def per_example(given: Any, converted: Converted | None) -> Callable[[jax.Array,
     is_module = isinstance(given, torch.nn.Module)
     if isinstance(given, type) or not callable(given) or (is_module and list(given.parameters())):
         raise ValueError(
-            "torch_loss(criterion): give an object such as nn.CrossEntropyLoss(), or a function of predictions and "
-            "labels. Parameters that are trained belong to the model."
+            "torch_loss(criterion): the criterion must be an instance such as nn.CrossEntropyLoss(), or a function of "
+            "predictions and labels. If it has trainable parameters, move them into the model."
         )
     criterion = _Criterion(initial.copied(given) if is_module else given)
 
     def per_example_fn(predictions: jax.Array, y: jax.Array) -> Any:
         if not hasattr(predictions, "shape"):
-            raise ValueError("torch_loss: the model has several outputs. Pick one by from_torch(output=...).")
+            raise ValueError(
+                "torch_loss: the model returns several outputs, but the criterion needs a single prediction. Select "
+                "one output with from_torch(output=...)."
+            )
         y = jnp.asarray(y)
         if converted is not None and converted.has_channels_last(predictions):
             predictions, y = (jnp.moveaxis(x, -1, 1) if x.ndim == predictions.ndim else x for x in (predictions, y))
@@ -115,13 +118,18 @@ class _Criterion:
         whole, *each = (probe.forward(module, call, batch)[0] for batch in (tensors, *singles))
         exported = graph.Graph(exporting.Caller(module, call), singles[0], TABLE)
         if exported.updates or exported.draws:
-            raise ValueError("torch_loss: the criterion changes a buffer or draws at random. Move that to the model.")
+            raise ValueError(
+                "torch_loss: the criterion changes a buffer or draws random numbers, which only the model may do. "
+                "Move that code into the model's forward."
+            )
         tolerance = max(1e-5, 4 * torch.finfo(whole.dtype).eps)
         if not summed and not torch.isclose(torch.stack(each).mean(), whole, rtol=tolerance):
             messages.warn(
                 messages.DoubtfulTraining,
-                "torch_loss: the loss of a batch is not the mean of the losses of its examples, which jfed minimises",
-                "Use reduction='mean', or nn.CrossEntropyLoss for class weights and ignored labels, or write it in JAX",
+                "torch_loss: jfed minimises the mean of the per-example losses, but this criterion's loss of a batch "
+                "is not the mean of those losses",
+                "Use reduction='mean', use nn.CrossEntropyLoss if you need class weights or ignored labels, or write "
+                "the loss in JAX",
             )
         return _Exported(exported, {name: _torch.array(x) for name, x in exporting.tensors_of(module).items()}, copies)
 

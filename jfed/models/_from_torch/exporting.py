@@ -20,20 +20,20 @@ from jfed import _machine, _torch
 from jfed.models._from_torch import lines
 
 DEPENDS_ON_DATA = (
-    "a branch, a number or a shape depends on the values of a tensor, which a compiled round cannot follow. Use "
-    "torch.where(condition, a, b), or padding with a mask"
+    "a branch, a Python number or a shape depends on the values of a tensor, which JAX cannot compile. Use "
+    "torch.where(condition, a, b) instead of a branch, and pad to a fixed shape with a mask"
 )
 FINDS_INDICES = (
-    "nonzero, torch.where with one argument and an index that is a mask give a number of entries that depends on data, "
-    "which a compiled round cannot follow. Multiply by the mask, or use torch.where with three arguments"
+    "the code uses nonzero, torch.where with one argument, or indexing by a boolean mask. JAX cannot compile these, "
+    "since the size of their result depends on the data. Multiply by the mask, or use torch.where with three arguments"
 )
 OWN_SEED = (
-    "the module seeds its own draws, and JAX would draw other numbers at each step. Draw them in __init__ and keep "
-    "them in a buffer, or remove the seed and the generator"
+    "the module seeds its own draws of random numbers, but JAX would ignore that seed and draw new numbers at each "
+    "step. Draw the numbers once in __init__ and store them in a buffer, or remove the seed and the generator"
 )
 INNER_GRADIENT = (
-    "forward calls torch.autograd.grad, and a graph holds no backward pass. Write that derivative as a formula, or "
-    "return the value and differentiate model.apply by jax.grad in the loss"
+    "forward calls torch.autograd.grad, which jfed cannot convert to JAX. Write that derivative as a formula, or "
+    "return the undifferentiated value and apply jax.grad to model.apply in your loss"
 )
 _MUTATIONS = (OutputKind.BUFFER_MUTATION, OutputKind.PARAMETER_MUTATION)
 
@@ -170,7 +170,10 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
         if caller.explicit.gradient_call:
             raise lines.refusal(INNER_GRADIENT, caller.explicit.gradient_call) from None
         shapes = " and ".join(str(list(x.shape)) for x in tensors)
-        what = f"torch.export cannot trace the module for inputs {shapes} ({lines.first_line(error)})"
+        what = (
+            f"torch.export cannot trace the module for inputs of shape {shapes} ({lines.first_line(error)}). jfed "
+            "converts the module with torch.export, so rewrite the code that fails"
+        )
         raise lines.refusal(what, lines.of_error(error)) from error
     signature, nodes = program.graph_signature, {node.name: node for node in program.graph.nodes}
     for node in nodes.values() if caller.explicit.sized_by_data else ():  # an export has only the lines of a `forward`

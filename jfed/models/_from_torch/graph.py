@@ -138,8 +138,9 @@ class Graph:
         """
         if real is not None and self.reading_rows:
             what = (
-                f"the buffer {self.reading_rows[0]} is computed from the batch, and the padding rows of a short batch "
-                "cannot be excluded. Use a BatchNorm layer, or keep the buffer fixed"
+                f"the buffer {self.reading_rows[0]} is computed from the batch, and jfed cannot exclude the padding "
+                "rows of a short batch from that computation. Use a BatchNorm layer for batch statistics, or keep the "
+                "buffer fixed"
             )
             raise lines.refusal(what, lines.of_node(self.updates[self.reading_rows[0]]))
         given = self._constants | {node: arrays[name] for node, name in self._names.items()}
@@ -166,7 +167,10 @@ class Graph:
         if node.target is operator.getitem:
             results, place = args
             if place >= len(results) or results[place] is None:
-                raise Unsupported(f"jfed does not compute its result {place}. Give a function for it in operations=")
+                raise Unsupported(
+                    f"jfed does not implement its output number {place}. Pass your own JAX function for this "
+                    "operation in from_torch(operations=...)"
+                )
             return results[place]
         compute = functools.partial(self._applied, node, key)
         return compute(args, named, real) if around is None else around(node, list(args), named, compute)
@@ -199,7 +203,10 @@ class Graph:
 
     def _check(self, node: Node) -> None:
         if self._names.get(node) in self.counters:
-            what = f"the module reads the count {self._names[node]}, and clients share no integers. Make it a float"
+            what = (
+                f"the module reads the integer counter {self._names[node]}, but jfed does not share integer buffers "
+                "between clients. Make the counter a float buffer"
+            )
             raise lines.refusal(what, lines.of_node(next(iter(node.users))))
         if node.op == "placeholder" or node.target is operator.getitem:
             return
@@ -212,7 +219,10 @@ class Graph:
             )
             raise lines.refusal(what, lines.of_node(node))
         if name not in self._table:
-            what = f"the operation {name} is not known. Give a JAX function for it, as in operations={{{name!r}: f}}"
+            what = (
+                f"the PyTorch operation {name} is not known to jfed, so it cannot be converted. Write a JAX function "
+                f"f for this operation, and pass operations={{{name!r}: f}} to from_torch"
+            )
             raise lines.refusal(what, lines.of_node(node))
 
     def _mixes_rows(self, node: Node) -> bool:
@@ -235,8 +245,9 @@ def _registered_as(constant: torch.Tensor, module: torch.nn.Module, node: Node) 
     name = next((name for name, x in tensors_of(module).items() if is_it(x)), None)
     if name is None and any(x.requires_grad and is_it(x) for x in (constant, *held_by(module))):
         what = (
-            "a tensor has a gradient but is no parameter of the module, so it would stay fixed. Register it, as by "
-            "nn.ModuleList, or compute it in forward, or detach it"
+            "a tensor requires a gradient but is not a registered parameter of the module, so it would not be "
+            "trained. Register the tensor (for example, use nn.ModuleList instead of a list), compute it in forward, "
+            "or detach it"
         )
         raise lines.refusal(what, lines.of_node(next(iter(node.users))))
     return name
@@ -267,5 +278,8 @@ def _conforming(found: Any, wanted: Any) -> Any:
     if not torch.is_tensor(wanted):
         return found
     if jnp.shape(found) != tuple(wanted.shape):
-        raise Unsupported(f"it gives the shape {jnp.shape(found)} in JAX and {tuple(wanted.shape)} in PyTorch")
+        raise Unsupported(
+            f"its result has the shape {jnp.shape(found)} in JAX, but {tuple(wanted.shape)} in PyTorch. Pass a JAX "
+            "function that returns PyTorch's shape in from_torch(operations=...)"
+        )
     return jnp.asarray(found, dtype_of(wanted))

@@ -29,7 +29,8 @@ def maker(given: Any, pretrained: bool | None) -> Callable[[], torch.nn.Module]:
     if not isinstance(given, torch.nn.Module):
         if pretrained is not None:
             raise ValueError(
-                "from_torch(pretrained=...): a class or function decides its weights itself. Leave it out."
+                "from_torch(pretrained=...): this argument applies only to a module instance, but you passed a class "
+                "or function, which sets the weights itself. Remove pretrained=."
             )
         return lambda: _made_by(given)
     module, name = copied(given), type(given).__name__
@@ -38,9 +39,11 @@ def maker(given: Any, pretrained: bool | None) -> Callable[[], torch.nn.Module]:
         pretrained = other is not None
         messages.note(
             f"Every seed starts from the weights of this {name}, since {other} may not have PyTorch's default "
-            "initialisation. To draw them for each seed, give the class, or a function that makes the module."
+            "initialisation. To draw new weights for each seed, pass from_torch the class, or a function that builds "
+            "the module."
             if pretrained
-            else f"This {name} looks untrained, so each seed draws new weights. To keep these, give pretrained=True."
+            else f"This {name} looks untrained, so each seed draws new initial weights. To keep the module's current "
+            "weights, pass pretrained=True to from_torch."
         )
     return (lambda: copied(module)) if pretrained else (lambda: _redrawn(module))
 
@@ -50,8 +53,8 @@ def _made_by(make: Any) -> torch.nn.Module:
         module = make() if callable(make) else make
     if not isinstance(module, torch.nn.Module):
         raise TypeError(
-            f"from_torch: a {type(module).__name__} is no torch.nn.Module. Give a module, its class, or a function "
-            "that makes one."
+            f"from_torch: it got an object of type {type(module).__name__}, which is not a torch.nn.Module. Pass a "
+            "module, its class, or a function that returns a module."
         )
     return module
 

@@ -66,7 +66,7 @@ class Padded:
         if [node.target for node in own if node.op != "placeholder"] != [
             node.target for node in nodes if node.op != "placeholder"
         ]:
-            raise Unmasked("it takes other steps for another number of examples")
+            raise Unmasked("the loss runs different operations for different batch sizes")
         return nodes
 
     def _axes_of(self, node: Node, larger: Node) -> Axes:
@@ -87,7 +87,9 @@ class Padded:
         if same := [rows for rows in before if len(rows) == shape[axis]]:
             return same[0]
         if shape[axis] * (self._rows + 1) != length_for_more * self._rows:
-            raise Unmasked(f"it makes a tensor {list(shape)}, whose shape is no multiple of the number of examples")
+            raise Unmasked(
+                f"the loss makes a tensor of shape {list(shape)}, whose size is not a multiple of the batch size"
+            )
         shorter = (rows for rows in before if shape[axis] % len(rows) == 0)
         return np.resize(next(shorter, np.arange(self._rows)), shape[axis])
 

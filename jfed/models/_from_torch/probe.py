@@ -13,7 +13,8 @@ from jfed import _torch, messages
 from jfed.models._from_torch import exporting, initial, lines
 
 _BY_DETACH = (
-    "Write it with detach: x + (f(x) - x).detach() passes the gradient through f, and 2 * x.detach() - x reverses it"
+    "Use detach() instead. For example, x + (f(x) - x).detach() passes the gradient straight through f, and 2 * "
+    "x.detach() - x reverses the gradient"
 )
 
 
@@ -21,13 +22,19 @@ def check_layers(module: torch.nn.Module) -> None:
     """Refuses what shows without a pass; it needs the user's own module, since a copy lacks hooks of parameters."""
     for name, layer in module.named_modules():
         if isinstance(layer, torch.jit.ScriptModule):
-            raise lines.refusal(f"{name or 'the module'} was compiled by torch.jit. Give the module as it was before")
+            raise lines.refusal(
+                f"{name or 'the module'} was compiled by torch.jit, which jfed cannot convert. Pass the original "
+                "module, without torch.jit.script or torch.jit.trace"
+            )
         if isinstance(layer, _BatchNorm) and layer.track_running_stats and layer.momentum is None:
-            raise lines.refusal(f"{name or 'the module'} counts its batches, which clients do not. Give it a momentum")
+            raise lines.refusal(
+                f"{name or 'the module'} is a BatchNorm with momentum=None, which needs a count of batches that "
+                "jfed's clients do not keep. Set a momentum, such as momentum=0.1"
+            )
     for name, part in itertools.chain(module.named_modules(), module.named_parameters()):
         if not torch.nn.parameter.is_lazy(part) and part._backward_hooks:
             what = f"{name or 'the module'} has a hook on its gradient, which JAX would not call"
-            raise lines.refusal(f"{what}. Remove it, and change gradients by an optax transform")
+            raise lines.refusal(f"{what}. Remove the hook, and change the gradients with an optax transform instead")
 
 
 def check_training(module: torch.nn.Module, call: Callable, tensors: Sequence[torch.Tensor]) -> None:
@@ -52,13 +59,14 @@ def check_training(module: torch.nn.Module, call: Callable, tensors: Sequence[to
         if not torch.allclose(a, b, rtol=1e-3, atol=1e-5, equal_nan=True):
             raise lines.refusal(
                 "two calls with the same input, buffers and seed give different results, so the module keeps a state "
-                "or a generator in an attribute. Make that a buffer or an input, and draw by torch.rand"
+                "or a random generator in a plain attribute. Move the state into a buffer or an input, and draw "
+                "random numbers with torch.rand"
             )
     if changing := [name for name, x in _numbers(trained).items() if numbers.get(name) != x]:
         messages.warn(
             messages.DoubtfulModel,
-            f"from_torch: the attribute {changing[0]} changes with each call, and stays fixed in JAX",
-            "Make it a float buffer, or remove it",
+            f"from_torch: the attribute {changing[0]} changes with each call in PyTorch, but will stay fixed in JAX",
+            "If the output depends on this attribute, make it a float buffer. Otherwise remove the attribute",
         )
 
 
@@ -82,7 +90,9 @@ def forward(module: torch.nn.Module, call: Callable, tensors: Sequence[torch.Ten
             shapes = " and ".join(f"{_torch.numpy_dtype(x.dtype)}{list(x.shape)}" for x in tensors)
             what = f"the module fails in PyTorch for inputs {shapes} ({lines.first_line(error)})"
             raise lines.refusal(
-                f"{what}. Give it a batch of the inputs that it takes", lines.of_error(error)
+                f"{what}. Check that the example given to from_torch and your data have the shapes and dtypes that "
+                "forward expects",
+                lines.of_error(error),
             ) from error
         watched.check_draws()
     return found
@@ -98,16 +108,26 @@ class _Watched(exporting.OnTheCpu):
 
     def check_draws(self) -> None:
         if _torch.host_generators() != self._generators:
-            what = "the module has drawn from Python's or numpy's generator, and JAX would repeat that draw"
-            raise lines.refusal(f"{what}. Use torch.rand and torch.where", traceback.extract_stack())
+            what = (
+                "the module draws random numbers from Python's or numpy's generator, and JAX would reuse the same "
+                "numbers in every step"
+            )
+            raise lines.refusal(
+                f"{what}. Draw with torch.rand instead, and use torch.where for random branches",
+                traceback.extract_stack(),
+            )
 
     def call(self, function: Any, args: tuple, kwargs: dict) -> Any:
         self.check_draws()
         if function is torch.Tensor.register_hook:
-            raise lines.refusal(f"JAX would not call a hook on a gradient. {_BY_DETACH}", traceback.extract_stack())
+            raise lines.refusal(
+                f"the module registers a hook on a gradient, which JAX would not call. {_BY_DETACH}",
+                traceback.extract_stack(),
+            )
         if function is torch._pack_padded_sequence:
             what = (
-                "the shape of a packed sequence depends on data. Give the RNN the padded batch, and gather its outputs"
+                "the shape of a packed sequence depends on the data, which JAX cannot compile. Give the RNN the "
+                "padded batch instead, and gather each sequence's output at its last real position"
             )
             raise lines.refusal(what, traceback.extract_stack())
         x: Any = args[0] if args else None
@@ -118,7 +138,10 @@ class _Watched(exporting.OnTheCpu):
         is_unrecorded = not torch.is_grad_enabled() if x.requires_grad else x.untyped_storage() in self._detached
         version, result = x._version, function(*args, **kwargs)
         if (is_unrecorded and x._version != version) or (x.requires_grad and function == torch.Tensor.data.__set__):
-            what = "a tensor that has a gradient is changed in place behind autograd's back"
+            what = (
+                "a tensor that requires a gradient is changed in place behind autograd's back (through .data, "
+                "detach() or no_grad), which jfed cannot convert"
+            )
             raise lines.refusal(f"{what}. {_BY_DETACH}", traceback.extract_stack())
         return result
 
@@ -132,7 +155,10 @@ def _check_gradients(outputs: Sequence[torch.Tensor]) -> None:
         if isinstance(node, torch.autograd.function.BackwardCFunction):
             function = node._forward_cls
             code = inspect.unwrap(function.backward).__code__
-            what = f"the autograd.Function {function.__name__} has its own gradient, which torch.export drops"
+            what = (
+                f"the autograd.Function {function.__name__} has its own gradient, which would be lost in the "
+                "conversion to JAX"
+            )
             place = traceback.FrameSummary(code.co_filename, code.co_firstlineno, code.co_name)
             raise lines.refusal(f"{what}. {_BY_DETACH}", [place])
         seen.add(node)

@@ -17,8 +17,13 @@ def check_parameters(module: torch.nn.Module, read: Collection[str]) -> None:
     trained = {name: x for name, x in module.named_parameters() if x.requires_grad and name in read}
     names = {id(x): name for name, x in trained.items()}
     for a, b in _overlapping(trained.values()):
-        what = f"the parameters {names[id(a)]} and {names[id(b)]} share their memory, and would be trained apart"
-        raise lines.refusal(f"{what}. Use one Parameter in both places, or clone one of them")
+        what = (
+            f"the parameters {names[id(a)]} and {names[id(b)]} share their memory in PyTorch, but would be trained as "
+            "separate arrays in JAX"
+        )
+        raise lines.refusal(
+            f"{what}. To tie them, use the same nn.Parameter in both places. To untie them, clone one of the two"
+        )
 
 
 def copied(module: torch.nn.Module, tensors: Iterable[torch.Tensor], memo: dict[int, Any]) -> torch.nn.Module:

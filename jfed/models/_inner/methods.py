@@ -44,12 +44,15 @@ def call(model: Any, params: Tree, request: Request, key: jax.Array | None, real
     function = _marks.of(model.apply).call
     if function is None:
         raise ValueError(
-            f"call({request.name!r}): this model has no methods, or its `apply` is a wrapper that they would bypass. "
-            "Call them on a model of models.from_nnx, from_linen or from_torch."
+            f"call({request.name!r}): this model has no methods to call, or its `apply` was wrapped and the call "
+            "would bypass the wrapper. Use call on an unwrapped model from models.from_nnx, from_linen or from_torch."
         )
     arguments = [] if request.function else jax.tree.leaves(request.args)
     if any(getattr(x, "dtype", None) == jnp.uint8 and x.ndim > 2 for x in arguments):
-        raise ValueError(f"call({request.name!r}, bytes): these images would not be scaled. Give them as x=images.")
+        raise ValueError(
+            f"call({request.name!r}, bytes): uint8 images passed as a positional argument would not be scaled like "
+            "the model's inputs. Pass the images by keyword, as x=images."
+        )
     return function(params, request._replace(name=request.name.replace(".", "/")), key, real)
 
 
@@ -72,15 +75,15 @@ def unknown(request: Request, names: Iterable[str]) -> ValueError:
 def no_attribute(model: Any, name: str) -> AttributeError:
     """The error for an attribute of the module that is asked of its model."""
     return AttributeError(
-        f"A {type(model).__name__} has no attribute {name!r}. Call a method or submodule of its module as "
-        f"model.call(params, {name!r}, x=x), or in a method as batch.call({name!r})."
+        f"A {type(model).__name__} has no attribute {name!r}. To call a method or submodule of the wrapped module, "
+        f"write model.call(params, {name!r}, x=x), or batch.call({name!r}) inside a federated method."
     )
 
 
 def suggestion(name: str, names: Iterable[str]) -> str:
     """A sentence with the names that are nearest to a wrong one."""
     nearest = difflib.get_close_matches(name, list(dict.fromkeys(names)), n=6, cutoff=0)
-    return f"The nearest names are {', '.join(nearest)}." if nearest else "It has none."
+    return f"The nearest names are {', '.join(nearest)}." if nearest else "There are no names to choose from."
 
 
 def prediction(where: str, outputs: Any, output: int | str | Callable | None) -> Tree:
@@ -94,4 +97,7 @@ def prediction(where: str, outputs: Any, output: int | str | Callable | None) ->
         return getattr(outputs, str(output)) if is_field else outputs[output]
     except (LookupError, AttributeError, TypeError):
         shapes = jax.tree.map(lambda x: list(jnp.shape(x)), outputs)
-        raise ValueError(f"{where}(output={output!r}): the module returns {shapes}. Name one of these.") from None
+        raise ValueError(
+            f"{where}(output={output!r}): the module returns {shapes}, which has no such entry. Set output to an "
+            "index or key of this result."
+        ) from None

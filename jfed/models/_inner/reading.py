@@ -107,9 +107,15 @@ class Program:
         tag = place.tag
         name = f"{scope.root.path}{tag.layer}".strip("/").replace(".", "/")
         if not is_open or tag.is_transformed:
-            self.refused[name] = "it runs inside a scan, cond, vmap or derivative. Read a layer around that instead"
+            self.refused[name] = (
+                "this layer runs inside a scan, cond, vmap or derivative, where jfed cannot read its values. Read an "
+                "enclosing layer instead"
+            )
         if self._models.setdefault(name, scope.root.model) is not scope.root.model:
-            self.refused[name] = "several models in this one have a layer of that name. Ask each of them for its layers"
+            self.refused[name] = (
+                "this model combines several models that each have a layer of this name. Call .layers on the inner "
+                "model that you mean"
+            )
         side = self.places.setdefault(name, {"input": {}, "output": {}})[tag.side]
         if side and tag.index <= max(side):  # a further call
             side.clear()
@@ -130,7 +136,8 @@ def _check_losses(jaxpr: Jaxpr, *, is_open: bool) -> None:
         if _is_label(eqn, labels.Loss) and (not is_open or eqn.params["tag"].is_transformed):
             raise ValueError(
                 "A model that sows an auxiliary loss is applied inside a scan, cond, vmap or derivative, which the "
-                "loss cannot leave. Call models.with_auxiliary_loss(model.apply) there, and return the loss yourself."
+                "loss cannot leave. Call models.with_auxiliary_loss(model.apply) at that place instead, and add the "
+                "loss that it returns to your own."
             )
         for body in bodies.inner(eqn):
             _check_losses(body, is_open=is_open and _is_call(eqn))

@@ -44,7 +44,7 @@ def attend(
             mask = given.present[:, None]
         return _weighted_values(architecture, q, k, v, mask)
 
-    standard = _standard(architecture, q) if cache is None else "a cache of keys"
+    standard = _standard(architecture, q) if cache is None else "a key-value cache"
     positions = [given.positions[:, :, None]]
     output = _attention.attend(formula, q, k, v, positions, axis=-3, standard=standard, saves_memory=True)
     return output.reshape(*q.shape[:2], -1), cache
@@ -53,14 +53,14 @@ def attend(
 def _standard(architecture: Architecture, q: jax.Array) -> _attention.Standard | str:
     """The formula is standard in a decoder, and for images, which have no padding; else this says what it has."""
     if architecture.score_cap:
-        return "a soft cap on the scores"
+        return "a soft cap on the attention scores"
     if architecture.counts_from_pad or not (architecture.causal or architecture.side):
-        return "an encoder's mask of padding"
+        return "the padding mask of an encoder"
     standard = _attention.Standard(architecture.score_scale or q.shape[-1] ** -0.5, bool(architecture.causal))
     if jax.export.is_symbolic_dim(q.shape[1]) or not 0 < (architecture.window or 0) < q.shape[1]:
         return standard
     if architecture.full_blocks:  # all blocks share one trace
-        return "a window in only some blocks"
+        return "a sliding window in only some of the blocks"
     return standard._replace(window=architecture.window) if architecture.causal else standard
 
 

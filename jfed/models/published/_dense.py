@@ -37,8 +37,8 @@ class Dense:
     def __call__(self, x: jax.Array) -> jax.Array:
         if x.shape[1] != len(self.kernel):
             raise ValueError(
-                f"features: a Dense module takes {len(self.kernel)} inputs and gets {x.shape[1]}; correct the pooling "
-                "in 1_Pooling/config.json, or fetch the model again."
+                f"features: a Dense module of this sentence encoder expects {len(self.kernel)} inputs, but gets "
+                f"{x.shape[1]}. Correct the pooling mode in 1_Pooling/config.json, or download the model again."
             )
         y = _ACTIVATIONS[self.activation](x @ self.kernel + self.bias[None])
         return y if self.residual is None else y + x @ self.residual

@@ -59,7 +59,7 @@ def _set_aside(where: str, folder: Path, patterns: tuple[str, ...], subfolder: s
         shutil.move(path, moved)
     messages.warn(
         messages.Notice,
-        f"{where}: what this folder held, such as {paths[0].name}, is now in {aside}, since readers would mix it with "
-        "the new files",
-        "Give each model and adapter a folder of its own",
+        f"{where}: the earlier content of this folder, such as {paths[0].name}, is now in {aside}, so that it is not "
+        "loaded together with the new files",
+        "To avoid this, save each model and each adapter to its own folder",
     )

@@ -34,7 +34,8 @@ def normalised_images(images: jax.Array, side: int, mean: tuple, deviation: tupl
     """
     if images.ndim != 4 or images.shape[-1] not in (1, 3):
         raise ValueError(
-            f"x of shape {images.shape}: images are [B, height, width, 1 or 3]; move or add the last axis."
+            f"x of shape {images.shape}: images must have the shape [batch, height, width, channels], with 1 or 3 "
+            "channels. Move the channel axis to the end, or add it with x[..., None]."
         )
     x = images / 255 if jnp.issubdtype(images.dtype, jnp.integer) else wide(images)
     x = jax.image.resize(x, (x.shape[0], side, side, x.shape[-1]), "linear")
@@ -66,12 +67,18 @@ def prepared(where: str, architecture: Architecture, settings: Settings, side: i
     """Adds a preprocessor's size and normalisation to a transformer's settings; a given `side` replaces the size."""
     if not architecture.side:
         if side is not None:
-            raise ValueError(f"pretrained(side={side}): this model reads texts and not images; leave it out.")
+            raise ValueError(
+                f"pretrained(side={side}): side sets the image size, but this model reads texts. Remove the side "
+                "argument."
+            )
         return architecture
     if side is None:
         side = _side(where, settings) or architecture.side
     if not _validate.is_whole(side, 1) or side % architecture.patch:
-        raise ValueError(f"pretrained(side={side}): it must be a multiple of a patch's {architecture.patch} pixels.")
+        raise ValueError(
+            f"pretrained(side={side}): the image size must be a positive multiple of the model's patch size, which is "
+            f"{architecture.patch} pixels."
+        )
     mean, deviation = normalisation(settings)
     return architecture._replace(side=side, mean=mean, deviation=deviation)
 
@@ -113,8 +120,9 @@ def _side(where: str, settings: Settings) -> int | None:
     if crop and crop != size:
         messages.warn(
             messages.DoubtfulModel,
-            f"{where}: its preprocessor resizes to {size} pixels, and its crop_size is unused",
-            f"If the model was trained at that size, give side={crop}",
+            f"{where}: the model's preprocessor resizes images to {size} pixels and does not use its crop_size of "
+            f"{crop}, so jfed uses {size} pixels",
+            f"If the model was trained on images of {crop} pixels, give side={crop}",
         )
     return size
 

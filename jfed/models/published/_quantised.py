@@ -19,7 +19,10 @@ import jax.numpy as jnp
 from jfed import _machine, tree
 from jfed.core import Tree
 
-FROZEN = "matrices of pretrained(bits=) are frozen; train models.lora(model, params), or load the model without bits."
+FROZEN = (
+    "the matrices quantised by pretrained(bits=...) are frozen; train models.lora(model, params) instead, or load the "
+    "model without bits=."
+)
 
 _TYPES = {8: "int8", 4: "nf4"}
 _GROUP = 64
@@ -56,7 +59,9 @@ def by_path(params: Tree) -> dict[str, Any]:
 def check(bits: int | None) -> None:
     """Raises a `ValueError` unless matrices can be given so many bits."""
     if bits not in (None, *_TYPES):
-        raise ValueError(f"pretrained(bits={bits!r}): take 8 or 4; for 16 bits give dtype=jnp.bfloat16 instead.")
+        raise ValueError(
+            f"pretrained(bits={bits!r}): bits must be 8 or 4. For 16 bits, pass dtype=jnp.bfloat16 instead."
+        )
     if bits:
         _qwix()
 
@@ -70,7 +75,10 @@ def group_of(inputs: int) -> int:
 def quantised(matrix: jax.Array, bits: int, dtype: Any) -> Quantised:
     """Quantises a matrix of a model that computes in `dtype`."""
     if bits == 4 and len(matrix) % 2:
-        raise ValueError(f"pretrained(bits=4): a matrix has an odd number of inputs, {len(matrix)}; take bits=8.")
+        raise ValueError(
+            "pretrained(bits=4): 4-bit quantisation needs an even input dimension, but a matrix of this model has "
+            f"{len(matrix)} inputs. Use bits=8."
+        )
     groups = {0: group_of(len(matrix))}
     found = _qwix().quantize(matrix.astype(jnp.float32), _TYPES[bits], channelwise_axes=[1], tiled_axes=groups)
     codes = found.qvalue
@@ -103,7 +111,7 @@ def _untrained(scales: jax.Array) -> jax.Array:
 
 @_untrained.defjvp
 def _refuse(primals: tuple, tangents: tuple) -> tuple:
-    raise ValueError(f"a gradient of the whole model: {FROZEN}")
+    raise ValueError(f"jfed cannot compute a gradient of the whole model: {FROZEN}")
 
 
 @jax.custom_vjp

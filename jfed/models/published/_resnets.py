@@ -61,18 +61,23 @@ def described(where: str, config: Config, preprocessor: Config, side: int | None
       ValueError: for a model that jfed would compute wrongly.
     """
     if side is not None:
-        _validate.at_least_one("pretrained", "side", side, "it is a number of pixels, such as 224")
+        _validate.at_least_one("pretrained", "side", side, "it is the image size in pixels, such as 224")
     try:
         found = _of_transformers(config, preprocessor) if config.get("model_type") == "resnet" else _of_timm(config)
         numbers = *found.design.blocks, *found.design.channels, found.design.first_channels, found.side
         if not all(_validate.is_whole(number, 1) for number in numbers):
             raise TypeError(f"sizes {numbers}")
         if sum(found.design.blocks) > _MOST_BLOCKS:
-            raise ValueError(f"more than {_MOST_BLOCKS} blocks")
+            raise ValueError(f"a ResNet with more than {_MOST_BLOCKS} blocks")
     except ValueError as error:
-        raise ValueError(f"{where}: jfed does not compute {error}; take timm/resnet18.a1_in1k, for example.") from None
+        raise ValueError(
+            f"{where}: jfed does not support {error}. Use a standard ResNet, such as timm/resnet18.a1_in1k."
+        ) from None
     except (KeyError, TypeError) as error:
-        raise ValueError(f"{where}: its settings lack one or have a wrong one ({error}); fetch them again.") from None
+        raise ValueError(
+            f"{where}: the model's configuration files lack a setting or have a wrong one ({error}). Download the "
+            "model again."
+        ) from None
     return found if side is None else found._replace(side=side)
 
 
@@ -147,7 +152,10 @@ def load(
     stored = {name.removeprefix("resnet."): tensor for name, tensor in stored.items()}
     head_bias = f"{about.layer_name('head')}.bias"
     if classes is None and head_bias not in stored:
-        raise ValueError(f"{where}: its files have no head; load it with classes=, their number.")
+        raise ValueError(
+            f"{where}: the model's files contain no classification head. To add a new head, load it with classes= set "
+            "to the number of classes."
+        )
     layout = _residual.layout(about.design, _BATCH_NORM, 3, classes or stored[head_bias].shape[0])
     published = _read(where, about, stored, layout, dtype, without_head=classes is not None)
 
@@ -196,18 +204,23 @@ def _read(
             continue
         name, is_statistic = f"{about.layer_name(layer)}.{_TENSORS[leaf]}", isinstance(node, Running)
         if name not in stored:
-            raise ValueError(f"{where}: its files lack the tensor {name!r} that config.json implies; fetch them again.")
+            raise ValueError(
+                f"{where}: the weight files lack the tensor {name!r}, which config.json requires. Download the model "
+                "again."
+            )
         x = stored[name].read()
         x = x.transpose(2, 3, 1, 0) if x.ndim == 4 else x.T
         if x.shape != (node.value if is_statistic else node).shape:
             raise ValueError(
-                f"{where}: its tensor {name!r} has another shape than config.json implies; fetch both again."
+                f"{where}: the tensor {name!r} in the weight files has another shape than config.json implies. "
+                "Download the weights and config.json again."
             )
         x = np.ascontiguousarray(x, dtype if x.ndim == 4 else np.float32)
         found[path] = Running(x) if is_statistic else x
         unread.discard(name)
     if unread:
         raise ValueError(
-            f"{where}: its tensor {min(unread)!r} is no part of the model in config.json; take another model."
+            f"{where}: the weight files contain the tensor {min(unread)!r}, which is not part of the architecture in "
+            "config.json. jfed cannot load this variant, so use another model."
         )
     return tree.nested(found)

@@ -65,7 +65,10 @@ def steps_of(where: str, folder: Path, source: str | os.PathLike, revision: str 
     path = folder / "modules.json"
     modules = _hub.read_json(path) if path.is_file() else []
     if not isinstance(modules, list) or not all(isinstance(module, dict) for module in modules):
-        raise ValueError(f"{path}: it holds no list of modules; fetch it again.")
+        raise ValueError(
+            f"{path}: this file should contain a list of sentence-transformers modules, but does not. Download the "
+            "model again."
+        )
     steps: list[str | Callable] = []
     for module in modules[1:]:
         name = str(module.get("type")).rpartition(".")[2]
@@ -95,7 +98,10 @@ def inputs(folder: Path, texts: list[str]) -> tuple[list[str], int]:
     general = _hub.settings(folder / "config_sentence_transformers.json")
     if prompt := (general.get("prompts") or {}).get(general.get("default_prompt_name")):
         if not _hub.settings(folder / "1_Pooling/config.json").get("include_prompt", True):
-            raise ValueError("embed: jfed does not compute include_prompt=false; pool the states of model.hidden.")
+            raise ValueError(
+                "embed: this sentence encoder sets include_prompt=false, which jfed does not support. Get the hidden "
+                "states with model.hidden(params, x), and pool them yourself."
+            )
         texts = [prompt + text for text in texts]
     if encoder.get("do_lower_case"):
         texts = [text.lower() for text in texts]
@@ -132,6 +138,6 @@ def _problem(steps: Steps) -> str | None:
     if not unknown:
         return None
     return (
-        f"jfed does not compute the step {unknown[0]!r} of this sentence encoder, so it gives no embeddings; use "
-        "model.hidden, or load it with classes=."
+        f"jfed does not support the step {unknown[0]!r} of this sentence encoder, so it cannot compute embeddings. "
+        "Use model.hidden(params, x) for the hidden states, or load the model with classes= to train a classifier."
     )

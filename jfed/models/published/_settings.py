@@ -166,7 +166,7 @@ def _sizes(
     if not all(_validate.is_whole(size, 1) for size in sizes) or heads % key_heads or head_size > _LARGEST_HEAD:
         raise TypeError(f"layers, width, heads, key heads and head size are {_validate.shown(sizes)}")
     if layers > MOST_LAYERS:
-        raise ValueError(f"{layers} layers, only up to {MOST_LAYERS}")
+        raise ValueError(f"{layers} layers (only up to {MOST_LAYERS})")
     return sizes
 
 
@@ -192,7 +192,7 @@ def _rope(c: Config) -> Config:
     """The settings of rotary embeddings, from the several places in which config.json may have them."""
     given = c.get("rope_scaling") or c.get("rope_parameters") or {}
     if given.keys() & {_FULL, _SLIDING}:
-        raise ValueError("rope_parameters by layer type for this architecture")
+        raise ValueError("separate rope_parameters per layer type for this architecture")
     name = "original_max_position_embeddings"
     original = c.get(name) or given.get(name) or c.get("max_position_embeddings", 2048)
     return {"rope_theta": c.get("rope_theta", 1e4)} | given | {name: original}

@@ -27,8 +27,8 @@ def check(mesh: Any) -> None:
     """Raises a `ValueError` unless a mesh is None or has the axis."""
     if mesh is not None and AXIS not in getattr(mesh, "axis_names", ()):
         raise ValueError(
-            f"pretrained(mesh): it needs a mesh with an axis {AXIS!r}; make one such as "
-            "jfed.mesh.make((2, 4), ('clients', 'model'))."
+            f"pretrained(mesh): the mesh needs an axis named {AXIS!r} to shard the weights over. Create one with, for "
+            "example, jfed.mesh.make((2, 4), ('clients', 'model'))."
         )
 
 
@@ -46,8 +46,9 @@ def spec_of(path: str, shape: tuple[int, ...], devices: int, group: int = 1) -> 
             return spec
     messages.warn(
         messages.SlowOrLarge,
-        f"pretrained(mesh): {devices} devices divide no axis of matrices {list(shape)}, so each holds them whole",
-        f"Give the axis {AXIS!r} a size that divides {shape[1]}",
+        f"pretrained(mesh): {devices} devices divide no axis of the matrices of shape {list(shape)} evenly, so every "
+        "device stores a full copy of these matrices",
+        f"To shard them, give the mesh axis {AXIS!r} a size that divides {shape[1]}",
     )
     return PartitionSpec()
 

@@ -53,13 +53,16 @@ def in_file(path: Path) -> dict[str, Stored]:
     try:
         opened = safetensors.safe_open(path, "numpy")
     except safetensors.SafetensorError as error:
-        cure = _hub.forced_download(path) or "fetch it again, in a clone by `git lfs pull`"
-        raise ValueError(f"{path}: is cut short or no safetensors file ({error}); {cure}.") from error
+        cure = _hub.forced_download(path) or "download the file again (in a git clone, run `git lfs pull`)"
+        raise ValueError(f"{path}: is cut short or is not a safetensors file ({error}); {cure}.") from error
     found = {}
     for name in opened.keys():
         header = opened.get_slice(name)
         if name.endswith(".weight") and header.get_dtype() not in _FLOATS:
-            raise ValueError(f"{path}: {name!r} is quantised to {header.get_dtype()}; load the original with bits=8.")
+            raise ValueError(
+                f"{path}: the tensor {name!r} is already quantised to {header.get_dtype()}, which jfed cannot read. "
+                "Load the unquantised model instead, and pass bits=8 to quantise it."
+            )
         usual = re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))  # as older BERTs name norms
         found[usual] = Stored(tuple(header.get_shape()), functools.partial(read, name))
     return found
@@ -109,12 +112,15 @@ class Files(NamedTuple):
         if not claimed and any(name.startswith(f"{self.kind.name}For") for name in named):
             messages.warn(
                 messages.DoubtfulModel,
-                f"{self.where}: jfed does not compute the head of {named[0]}, and leaves it out",
-                "Give classes= for a new one",
+                f"{self.where}: jfed does not support the head of {named[0]}, so the model is loaded without that head",
+                "To add a new classification head, pass classes=",
             )
             return "tokens" if "tokens" in complete else "none"
         if claimed and (claimed[0] in CLASSIFIERS or (architecture.causal and not complete)):
-            raise ValueError(f"{self.where}: its files lack the head of {named[0]}; give classes= for a new one.")
+            raise ValueError(
+                f"{self.where}: the weight files lack the head of {named[0]}. To add a new classification head, give "
+                "classes= with the number of classes."
+            )
         return complete[0] if complete else "none"
 
     def key_heads(self, architecture: Architecture) -> int:
@@ -151,7 +157,8 @@ class Files(NamedTuple):
             if name is None and path not in new and not path.endswith("bias"):
                 missing = places[path].name.removeprefix(self.kind.prefix)
                 raise ValueError(
-                    f"{self.where}: its files lack the tensor {missing!r} that config.json implies; fetch them again."
+                    f"{self.where}: the weight files lack the tensor {missing!r}, which config.json requires. "
+                    "Download the model again."
                 )
         names = {path: name for path, name in sources.items() if name and path not in new}
         others = self._others(places)
@@ -202,8 +209,8 @@ class Files(NamedTuple):
             bare = name.removeprefix(self.kind.prefix)
             if bare.startswith(self.kind.block.partition("{")[0]):
                 raise ValueError(
-                    f"{self.where}: its tensor {bare!r} is no part of the model that config.json describes; take "
-                    "another model."
+                    f"{self.where}: the weight files contain the tensor {bare!r}, which is not part of the "
+                    "architecture in config.json. jfed cannot load this variant, so use another model."
                 )
         return others
 
@@ -213,8 +220,8 @@ class Files(NamedTuple):
             stored = self.stored[name].shape
             if 0 in stored or (len(stored) == 1 and path.endswith(("/kernel", "/embedding"))):
                 raise ValueError(
-                    f"{self.where}: its tensor {name!r} is empty or flattened, of the shape {list(stored)}, as after "
-                    "ZeRO-3 or FSDP; gather the full state dict, and save it again."
+                    f"{self.where}: the tensor {name!r} is empty or flattened (shape {list(stored)}), as happens when "
+                    "a model is saved under ZeRO-3 or FSDP; gather the full state dict, and save the model again."
                 )
             shape = as_parameter(places[path], np.broadcast_to(False, stored or (0,))).shape
             wanted = implied_shape(architecture, path)
@@ -223,8 +230,8 @@ class Files(NamedTuple):
             )
             if not has_sizes or shape[0] < self._least_rows(architecture, path):
                 raise ValueError(
-                    f"{self.where}: its tensor {name!r} has the shape {list(stored)}, which does not fit the sizes in "
-                    "config.json; fetch both again."
+                    f"{self.where}: the tensor {name!r} has the shape {list(stored)}, which does not fit the sizes in "
+                    "config.json. Download the weights and config.json again."
                 )
 
     def _least_rows(self, architecture: Architecture, path: str) -> int:

@@ -130,7 +130,10 @@ def embed(architecture: Architecture, params: Tree, x: Tree, split: Split = WHOL
     tokens, types = (x["tokens"], x["types"]) if isinstance(x, dict) else (x, None)
     prompt = len(params.get("prompt", ()))
     if tokens.ndim != 2 or not jnp.issubdtype(tokens.dtype, jnp.integer):
-        raise ValueError(f"x of {tokens.dtype}{list(tokens.shape)}: tokens are integers [B, T]; see data.read_texts.")
+        raise ValueError(
+            f"x of {tokens.dtype}{list(tokens.shape)}: this model reads tokens, and tokens are integers of shape "
+            "[batch, length]. Tokenise the texts first, with data.read_texts or tokenizer.batch(texts, length)."
+        )
     check_length(architecture, prompt + tokens.shape[1])
     before = ((0, 0), (prompt, 0))
     present = jnp.pad(tokens != architecture.pad, before, constant_values=True)
@@ -164,7 +167,10 @@ def placed(params: Tree, h: jax.Array, positions: jax.Array) -> jax.Array:
 def check_length(architecture: Architecture, length: int) -> None:
     """Raises a `ValueError` for more tokens than the model has positions."""
     if length > architecture.context:
-        raise ValueError(f"a text of {length} tokens: this model takes at most {architecture.context}; cut the text.")
+        raise ValueError(
+            f"a text of {length} tokens: this model takes at most {architecture.context} tokens, including any soft "
+            "prompt and generated tokens. Shorten the text."
+        )
 
 
 def block(

@@ -59,29 +59,40 @@ def generate(
     base, whole = published("generate", model)
     architecture, params = base.architecture, whole(params)
     if not architecture.causal or architecture.head != "tokens":
-        raise ValueError(f"generate({base}): it does not predict the next token; take a model such as Llama.")
-    _validate.at_least_one("generate", "tokens", tokens, "32 are a sentence or two")
+        raise ValueError(
+            f"generate({base}): this model does not predict the next token, so it cannot generate text. Use a causal "
+            "language model, such as GPT-2 or Llama, loaded without classes=."
+        )
+    _validate.at_least_one(
+        "generate", "tokens", tokens, "it is the number of new tokens, and 32 make a sentence or two"
+    )
     if key is None and temperature == 1.0:
         messages.warn(
             messages.Notice,
-            "generate(key=None): it takes the most likely tokens, so temperature=1.0 has no effect",
-            "Give key=jax.random.key(0) to draw them",
+            "generate(key=None): without a key, decoding is greedy, so temperature=1.0 has no effect",
+            "To sample tokens, pass key=jax.random.key(0)",
         )
     temperature = 1.0 if temperature is None else temperature
-    _validate.positive("generate", "temperature", temperature, "leave out the key to take the most likely tokens")
+    _validate.positive(
+        "generate", "temperature", temperature, "for greedy decoding, leave out both temperature and key"
+    )
     if top_k is not None:
         _validate.at_least_one("generate", "top_k", top_k, "50 is usual")
-    _validate.within("generate", "top_p", top_p, 1e-9, 1.0, "0.9 is usual, and 1.0 draws among all tokens")
-    _validate.positive("generate", "repetition_penalty", repetition_penalty, "1.0 is no penalty, a usual value 1.1")
+    _validate.within("generate", "top_p", top_p, 1e-9, 1.0, "0.9 is usual, and 1.0 samples from all tokens")
+    _validate.positive(
+        "generate", "repetition_penalty", repetition_penalty, "use 1.0 for no penalty, or a typical value such as 1.1"
+    )
     if key is None and (top_k is not None or temperature != 1.0 or top_p != 1.0):
         raise ValueError(
-            "generate(key=None): temperature, top_k and top_p are for drawing; give key=jax.random.key(0)."
+            "generate(key=None): temperature, top_k and top_p apply only to sampling, which needs a random key. "
+            "Remove them for greedy decoding, or give key=jax.random.key(0)."
         )
     rows, size = [np.asarray(prompt) for prompt in prompts], len(params["embed"]["tokens"]["embedding"])
     if not rows or any(x.ndim != 1 or x.dtype.kind not in "iu" or np.any((x < 0) | (x >= size)) for x in rows):
         raise ValueError(
-            f"generate(prompts={_validate.shown(prompts)}): each must be a list of at least one token in [0, {size}); "
-            "write [tokenizer.encode(text)], without tokens that were added to the tokenizer alone."
+            f"generate(prompts={_validate.shown(prompts)}): each prompt must be a non-empty list of token ids in [0, "
+            f"{size}). Pass [tokenizer.encode(text)], and avoid tokens that were added to the tokenizer but not to "
+            "the model."
         )
     longest, room = max(map(len, rows)), architecture.context - len(params["embed"].get("prompt", ()))
     architecture = _for_lengths(architecture, architecture.context - room + longest, tokens)
@@ -101,8 +112,9 @@ def _for_lengths(architecture: forward.Architecture, prompt: int, new: int) -> f
     forward.check_length(architecture, prompt + new - 1)
     if architecture.for_length(prompt) != architecture.for_length(prompt + new - 1):
         raise ValueError(
-            f"generate(tokens={new}): LongRoPE changes its angles after {architecture.short_context} tokens; take "
-            f"tokens={architecture.short_context - prompt + 1}, and continue that text in a second call."
+            f"generate(tokens={new}): this model's LongRoPE position encoding changes after "
+            f"{architecture.short_context} tokens, and one call cannot cross that length. Use "
+            f"tokens={architecture.short_context - prompt + 1}, and continue the resulting text in a second call."
         )
     return architecture.for_length(prompt)
 

@@ -90,8 +90,9 @@ def classify(
     base, whole = published("classify", model)
     if base.architecture.head != "classes":
         raise ValueError(
-            f"classify({base}): it has no head for the class of a text; load it with classes= and train it, or call "
-            "model.apply(params, tokenizer.batch(texts, length))."
+            f"classify({base}): this model has no head that classifies whole texts. To add one, load it with classes= "
+            "and train it. For the outputs of its current head, call model.apply(params, tokenizer.batch(texts, "
+            "length))."
         )
     logits = _outputs("classify", forward.class_logits, base, whole(params), tokenizer, texts, length, batch_size)
     problem = base.config.get("problem_type")
@@ -176,12 +177,18 @@ def complete(
     answer = tokenizer.template is not None if answer is None else answer
     if (tools or chat_template_kwargs) and not (answer and tokenizer.template):
         name = "tools" if tools else "chat_template_kwargs"
-        raise ValueError(f"complete({name}=...): only a chat template reads them; take a chat model, and answer=True.")
+        raise ValueError(
+            f"complete({name}=...): this argument is used only by a chat template, and none is applied here. Use a "
+            "chat model whose tokenizer has a template, and pass answer=True."
+        )
     if chat_template_kwargs:
         tokenizer = tokenizer.with_variables(**chat_template_kwargs)
     prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.prefix(text) for text in texts]
     if not all(prompts):
-        raise ValueError(f"complete(texts): text {prompts.index([])} is empty; give it at least one token.")
+        raise ValueError(
+            f"complete(texts): text {prompts.index([])} is empty, so there is nothing to continue. Remove that text, "
+            "or give it at least one token."
+        )
     room = _room(base, whole(params)) - max(map(len, prompts)) + 1
     options = (
         {"end": sorted({*_hub.all_ends(tokenizer.end), *tokenizer.ends})}
@@ -210,9 +217,9 @@ def _generation_settings(model: Pretrained, room: int, *, draws: bool) -> dict[s
     if ignored := [name for name, value in _NEUTRAL.items() if settings.get(name) not in (None, value)]:
         messages.warn(
             messages.DoubtfulModel,
-            f"complete: jfed does not compute {', '.join(ignored)} of generation_config.json, so transformers may "
-            "write another text",
-            "For that, export the model by models.save_pretrained",
+            f"complete: jfed ignores {', '.join(ignored)} in generation_config.json, so the generated text may differ "
+            "from that of the transformers library",
+            "To use these settings, export the model with models.save_pretrained and generate with transformers",
         )
     names = ("repetition_penalty", "temperature", "top_k", "top_p") if draws else ("repetition_penalty",)
     found = {name: settings[name] for name in names if settings.get(name)}
@@ -221,15 +228,24 @@ def _generation_settings(model: Pretrained, room: int, *, draws: bool) -> dict[s
 
 def _listed(where: str, tokenizer: Tokenizer, texts: Any) -> list[Any]:
     if not hasattr(tokenizer, "batch"):
-        raise ValueError(f"{where}(tokenizer={_validate.shown(tokenizer)}): load it by data.tokenizer(name).")
+        raise ValueError(
+            f"{where}(tokenizer={_validate.shown(tokenizer)}): this is not a jfed tokenizer. Load the tokenizer with "
+            "data.tokenizer(name)."
+        )
     if isinstance(texts, Mapping) or hasattr(texts, "columns"):
-        raise ValueError(f"{where}(texts={type(texts).__name__}): give one column of it, such as texts['text'].")
+        raise ValueError(
+            f"{where}(texts={type(texts).__name__}): texts must be a list of texts, not a table or dict; give one "
+            "column, such as texts['text']."
+        )
     texts = [texts] if isinstance(texts, str) else list(texts)
     if not texts:
-        raise ValueError(f"{where}(texts=[]): give at least one text.")
+        raise ValueError(f"{where}(texts=[]): the list is empty. Pass at least one text.")
     for number, text in enumerate(texts):
         if not isinstance(text, str | list | tuple | np.ndarray | Mapping):
-            raise ValueError(f"{where}(texts): text {number} is {_validate.shown(text)}; give a string, or drop it.")
+            raise ValueError(
+                f"{where}(texts): text {number} is {_validate.shown(text)}, not a string. Replace it with a string, "
+                "or remove it from the list."
+            )
     return texts
 
 
@@ -250,7 +266,10 @@ def _outputs(
 ) -> np.ndarray:
     """Applies the blocks and a last function to all texts, in batches of similar lengths."""
     if model.architecture.side:
-        raise ValueError(f"{where}({model}): this model reads images; call model.apply or model.features.")
+        raise ValueError(
+            f"{where}({model}): this model reads images, but {where} works only on texts. Call model.apply or "
+            "model.features on the images instead."
+        )
     texts, length = _listed(where, tokenizer, texts), _room(model, params) if length is None else length
     _validate.whole_number(where, "length", length, "128 is usual", low=2)
     lengths = [_most_tokens(where, tokenizer, text) for text in texts]
@@ -268,7 +287,9 @@ def _most_tokens(where: str, tokenizer: Tokenizer, text: Any) -> int:
     """The tokens of a text, or those of both texts of a pair, each with its special tokens."""
     parts = [text] if isinstance(text, str) else text
     if isinstance(parts, Mapping) or len(parts) not in (1, 2) or not all(isinstance(part, str) for part in parts):
-        raise ValueError(f"{where}(texts): {_validate.shown(text)} is no text; give strings, or pairs of them.")
+        raise ValueError(
+            f"{where}(texts): {_validate.shown(text)} is not a text. Each entry must be a string, or a pair of strings."
+        )
     return sum(len(tokenizer.encode(part)) for part in parts)
 
 

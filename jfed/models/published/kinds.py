@@ -217,18 +217,28 @@ def architecture_of(where: str, config: Config) -> Architecture:
     """Reads config.json, and raises a `ValueError` for a model that `forward` would compute wrongly."""
     kind = config.get("model_type")
     if not isinstance(kind, str) or kind not in KINDS:
-        raise ValueError(f"{where}: its model_type is {kind!r}; take a model of one of {', '.join(KINDS)}, resnet.")
+        raise ValueError(
+            f"{where}: its model_type is {kind!r}, which jfed does not support. Use a model of one of these types: "
+            f"{', '.join(KINDS)}, resnet."
+        )
     if config.get("quantization_config"):
-        raise ValueError(f"{where}: jfed does not compute quantization_config; load the original model with bits=4.")
+        raise ValueError(
+            f"{where}: this model is already quantised, and jfed does not support its quantization_config. Load the "
+            "unquantised model instead, and pass bits=4 to quantise it."
+        )
     try:
         found = _settings.checked(KINDS[kind].architecture, config)
         if found.activation not in ACTIVATIONS:
             raise ValueError(f"the activation {found.activation!r}")
     except ValueError as error:
-        raise ValueError(f"{where}: jfed does not compute {error}; take another model of this kind.") from None
+        raise ValueError(
+            f"{where}: jfed does not support {error}, which this model's config.json asks for. Use a model without "
+            "that setting."
+        ) from None
     except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise ValueError(
-            f"{where}: config.json lacks a setting or has a wrong one ({error}); fetch it again."
+            f"{where}: config.json lacks a setting or has a wrong one ({error}). Correct the file, or download it "
+            "again."
         ) from None
     return found._replace(pad=_hub.pad_token(config))
 

@@ -133,7 +133,10 @@ class Pretrained:
         """
         del real
         if self.architecture.head == "none":
-            raise ValueError(f"{self} has no head that jfed computes; load it with classes=, their number.")
+            raise ValueError(
+                f"{self} has no output head that jfed supports. To add a new head, load it with classes= set to the "
+                "number of classes."
+            )
         state = self._blocks(params, x, key)
         if self.architecture.head == "classes":
             features = forward.features(self.architecture, params, state)
@@ -256,15 +259,23 @@ def pretrained(
     if not _hub.has_config(folder) and _hub.has_config(folder / _folders.PREVIOUS_MODEL):
         name = folder = folder / _folders.PREVIOUS_MODEL
         messages.warn(
-            messages.Notice, f"{where}: this is the model in {folder}", "Call models.load_adapter to load the adapter"
+            messages.Notice,
+            f"{where}: the folder has no model at its top level, so jfed loads the earlier model in {folder}",
+            "To load the adapter that was saved over it, call models.load_adapter",
         )
     config = _config(where, folder)
     preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
         if bits or new_head != "classes":
-            raise ValueError(f"{where}: bits and head are for transformers, and this is a ResNet; leave them out.")
+            raise ValueError(
+                f"{where}: the arguments bits and head apply only to transformers, but this model is a ResNet. Remove "
+                "both arguments."
+            )
         if mesh is not None:
-            raise ValueError(f"{where}: a mesh is for transformers; load the ResNet, and split it by parallel.put.")
+            raise ValueError(
+                f"{where}: the argument mesh applies only to transformers. Load this ResNet without mesh, and shard "
+                "its parameters with parallel.put."
+            )
         about = _resnets.described(where, config, preprocessor, side)
         stored = _weights.in_folder(where, _hub.folder("pretrained", name, _hub.WEIGHTS, revision))
         options = {"classes": len(names) or None, "dtype": dtype, "dropout": dropout, "recompute": bool(recompute)}
@@ -273,8 +284,8 @@ def pretrained(
     files, architecture, folder = _files_of(where, name, revision, config, preprocessor, side)
     architecture = architecture._replace(head=new_head if names else files.head(architecture), dropout=dropout)
     if head not in (None, architecture.head):
-        kept = f"{where}: without classes=, head={head!r} makes no new head, and the model keeps its own"
-        messages.warn(messages.Notice, kept, "Give classes= too, or leave out head")
+        kept = f"{where}: without classes=, head={head!r} makes no new head, so the model keeps its pretrained head"
+        messages.warn(messages.Notice, kept, "Pass classes= too for a new head, or remove the head argument")
     if architecture.head not in CLASSIFIERS:
         architecture = architecture._replace(sentence=_sentences.steps_of(where, folder, name, revision))
     published, new, unused = files.read(architecture, dtype, bits, len(names), _explicit.automatic(mesh))
@@ -330,11 +341,13 @@ def _unread_model(
 
 
 def _check_options(dtype: Any, dropout: float, recompute: bool | None) -> None:
-    _validate.within("pretrained", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
+    _validate.within(
+        "pretrained", "dropout", dropout, 0.0, 1.0, "use 0.0 for no dropout, or a typical value such as 0.1"
+    )
     if recompute is not None:
         _validate.flags("pretrained", recompute=recompute)
     if dtype not in (jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
-        raise ValueError(f"pretrained(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
+        raise ValueError(f"pretrained(dtype={dtype!r}): dtype must be jnp.float32 or jnp.bfloat16.")
 
 
 def _files_of(
@@ -362,22 +375,29 @@ def _beside(published: Tree, drawn: Tree) -> Tree:
 def _class_names(classes: Any, head: str) -> tuple[str, ...]:
     """The names of the classes of a new head; none if the model keeps its head."""
     if head not in CLASSIFIERS:
-        raise ValueError(f"pretrained(head={head!r}): take one of {', '.join(map(repr, CLASSIFIERS))}.")
+        raise ValueError(f"pretrained(head={head!r}): head must be one of {', '.join(map(repr, CLASSIFIERS))}.")
     if classes is None:
         if head != "classes":
-            raise ValueError(f"pretrained(head={head!r}): it describes a new head; give classes= too, or leave it out.")
+            raise ValueError(
+                f"pretrained(head={head!r}): head chooses the type of a new head, which also needs a number of "
+                "classes. Either give classes= too, or remove the head argument."
+            )
         return ()
     if np.ndim(classes) == 1:
         names = tuple(map(str, classes))
         if len(names) < 2 or len(set(names)) < len(names):
             raise ValueError(
-                f"pretrained(classes={_validate.shown(classes)}): give two or more different names, or 1 for scores."
+                f"pretrained(classes={_validate.shown(classes)}): a list of classes needs two or more names, without "
+                "duplicates. For a single output, as in regression, pass classes=1."
             )
     else:
         _validate.whole_number("pretrained", "classes", classes, "leave it out to keep the pretrained head", low=1)
         names = _hub.class_names({"num_labels": int(classes)})
     if head == "answers" and len(names) != 2:
-        raise ValueError("pretrained(head='answers'): its outputs are the start and the end; give classes=2.")
+        raise ValueError(
+            "pretrained(head='answers'): this head has two outputs, for the start and the end of the answer; give "
+            "classes=2."
+        )
     return names
 
 
@@ -385,11 +405,11 @@ def _config(where: str, folder: Path) -> dict[str, Any]:
     """The content of config.json, unless the folder is that of an adapter."""
     if (folder / "adapter_config.json").exists():
         if not _hub.has_config(folder):
-            raise ValueError(f"{where}: this is an adapter; load it by models.load_adapter.")
+            raise ValueError(f"{where}: this is a PEFT adapter, not a whole model. Load it with models.load_adapter.")
         messages.warn(
             AdapterNotApplied,
-            f"{where}: the adapter beside its weights is not applied",
-            "To apply it, call models.load_adapter",
+            f"{where}: the folder also contains a PEFT adapter, which is not applied to the model",
+            "To apply the adapter, load the folder with models.load_adapter",
         )
     return _hub.settings(_hub.needed(where, folder / "config.json"))
 

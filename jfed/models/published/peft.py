@@ -49,7 +49,9 @@ _KEEP_THE_MODEL = (True, False, "gaussian", "eva", "orthogonal")  # other initia
 _FACTOR = re.compile(r"(?P<module>.+)\.lora_(embedding_)?(?P<letter>[AB])(\.weight)?")
 _WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|modules_to_save|default)(?=\.)")
 _COMPILED = "_orig_mod."  # the wrapper of torch.compile
-_MERGE = "merge it by PEFT's merge_and_unload, and load the result by models.pretrained"
+_MERGE = (
+    "Merge the adapter into its base model with PEFT's merge_and_unload, and load the result with models.pretrained"
+)
 
 
 class _Pair(NamedTuple):
@@ -95,8 +97,9 @@ def load_adapter(
     if drawn := [path for path in model.new if path not in whole and not options.get("classes")]:
         messages.warn(
             messages.DoubtfulModel,
-            f"{where}: neither it nor its model has {drawn[0]}, which is initialised at random",
-            "Train it before you use the model",
+            f"{where}: neither the adapter nor its base model contains {drawn[0]}, so this parameter is initialised "
+            "at random",
+            "Fine-tune the model before you use its predictions",
         )
 
     rank = max(len(pair.b) for pair in pairs.values())
@@ -119,16 +122,21 @@ def load_adapter(
 def _config(where: str, folder: Path) -> Config:
     """The content of adapter_config.json, if jfed computes all of it."""
     for file in ("adapter_config.json", *_hub.ADAPTER):
-        fix = "load it in PEFT and save it again, or load a whole model by models.pretrained"
+        fix = "load the adapter in PEFT and save it again, or use models.pretrained if this is a whole model"
         _hub.needed(where, folder / file, fix)
     config = _hub.settings(folder / "adapter_config.json")
     unknown = [name for name in _VARIANTS if config.get(name)]
     if config.get("peft_type") != "LORA":
-        raise ValueError(f"{where}: its peft_type is {_validate.shown(config.get('peft_type'))}; take a LoRA adapter.")
+        raise ValueError(
+            f"{where}: its peft_type is {_validate.shown(config.get('peft_type'))}, but jfed loads only LoRA "
+            "adapters. Use an adapter with peft_type 'LORA'."
+        )
     if config.get("init_lora_weights", True) not in _KEEP_THE_MODEL:
         unknown.append("init_lora_weights")
     if unknown:
-        raise ValueError(f"{where}: jfed does not compute {unknown[0]}={config[unknown[0]]!r:.40}; {_MERGE}.")
+        raise ValueError(
+            f"{where}: jfed does not support the adapter setting {unknown[0]}={config[unknown[0]]!r:.40}. {_MERGE}."
+        )
     return config
 
 
@@ -137,11 +145,16 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
     path = folder / _hub.ADAPTER[0]
     if path.with_suffix(".bin").is_file() and path.with_suffix(".bin").stat().st_mtime > path.stat().st_mtime:
         messages.warn(
-            messages.DoubtfulModel, f"{path} is read, and not the newer .bin file beside it", "Remove the outdated one"
+            messages.DoubtfulModel,
+            f"jfed loads {path}, and not the newer .bin file beside it",
+            "If the .bin file has the weights you want, convert it to safetensors. Otherwise delete the .bin file",
         )
     tensors, found = _weights.in_file(path), {}
     if not tensors or any(0 in stored.shape for stored in tensors.values()):
-        raise ValueError(f"{path}: its tensors are empty, as after ZeRO-3 or FSDP; gather them, and save it again.")
+        raise ValueError(
+            f"{path}: its tensors are empty, as happens when an adapter is saved under ZeRO-3 or FSDP; gather the "
+            "full tensors, and save the adapter again."
+        )
     for key, stored in tensors.items():
         if ".original_module." not in key:  # the frozen layer beside a trained copy
             found[_WRAPPERS.sub("", key.replace(_COMPILED, ""))] = stored.read()
@@ -163,13 +176,22 @@ def _base_model(
     revision = None if base else config.get("revision")
     base = base or config.get("base_model_name_or_path")
     if not base:
-        raise ValueError(f"{where}: it does not name its model; give its name or folder as base=.")
+        raise ValueError(
+            f"{where}: adapter_config.json does not name the base model. Find out which model the adapter was trained "
+            "on, and give its name or folder as base=."
+        )
     try:
         own = _hub.settings(_hub.folder("pretrained", base, _hub.SMALL_FILES, revision) / "config.json")
     except ValueError as error:
-        raise ValueError(f"{where}: if its model has moved, give its name or folder as base=. {error}") from error
+        raise ValueError(
+            f"{where}: the adapter's base model could not be loaded. If that model has moved, give its name or folder "
+            f"as base=. {error}"
+        ) from error
     if own.get("quantization_config"):
-        raise ValueError(f"{where}: the files of {base} are quantised; give the original model as base=, and bits=4.")
+        raise ValueError(
+            f"{where}: the files of the base model {base} are already quantised, which jfed cannot read. Pass the "
+            "unquantised model as base=, together with bits=4."
+        )
     architecture = kinds.architecture_of(f"{where}, base={str(base)!r}", own)
     adapted = own | _hub.settings(folder / _hub.ADAPTED_CONFIG)
     head = _head(config, own)
@@ -183,7 +205,10 @@ def _base_model(
     with warnings.catch_warnings(action="ignore", category=AdapterNotApplied):
         model, _ = pretrained(base, revision=revision, **implied | options)
     if config.get("task_type") in TASKS.values() and model.architecture.head not in CLASSIFIERS:
-        raise ValueError(f"{where}: it was saved without its head for classes; give classes=, and train a new one.")
+        raise ValueError(
+            f"{where}: this classification adapter was saved without its head. Pass classes= to add a new head, and "
+            "then train that head."
+        )
     settings = model.config | {"problem_type": adapted.get("problem_type")}
     architecture = _with_preprocessor(where, folder, model, (implied | options)["side"])
     model = dataclasses.replace(model, architecture=architecture, config=settings, adapter_folder=folder)
@@ -250,7 +275,10 @@ def _placed(
             elif len(pair.b):
                 pairs[path] = pair
     if not pairs:
-        raise ValueError(f"{where}: it has no LoRA matrices for the model's blocks; {_MERGE}.")
+        raise ValueError(
+            f"{where}: the adapter has no LoRA matrices in the transformer blocks, so jfed cannot load it as LoRA. "
+            f"{_MERGE}."
+        )
     if HEAD_TABLE not in arrays and config.get("ensure_weight_tying") and EMBEDDING in whole:
         whole.pop(HEAD_TABLE, None)
     elif EMBEDDING in whole:  # PEFT changes a copy, so a tied head keeps the pretrained table
@@ -273,7 +301,10 @@ class _Places:
     def of(self, name: str) -> dict[str, kinds.Tensor]:
         """The place of each by its path; none for a layer whose output the model does not use."""
         if self._bare(name) not in self.by_name:
-            raise ValueError(f"{self.where}: the model has no place for its {name!r}; give the right model as base=.")
+            raise ValueError(
+                f"{self.where}: the adapter changes {name!r}, which the base model does not have. Check which model "
+                "the adapter was trained on, and give the right model as base=."
+            )
         return self.by_name[self._bare(name)]
 
     def _bare(self, name: str) -> str:
@@ -289,13 +320,16 @@ def _pairs(where: str, config: Config, tensors: dict[str, np.ndarray]) -> dict[s
     found = {}
     for module, both in matrices.items():
         if len(both) < 2 or any(x.ndim != 2 for x in both.values()) or len(both["A"].T) != len(both["B"]):
-            raise ValueError(f"{where}: its tensors for {module!r} are no pair of matrices; {_MERGE}.")
+            raise ValueError(
+                f"{where}: the adapter's tensors for {module!r} are not a matching pair of LoRA matrices A and B. "
+                f"{_MERGE}."
+            )
         rank = len(both["B"])
         stated = _of_module(config.get("rank_pattern"), module, config.get("r", rank))
         if stated != rank:
             raise ValueError(
-                f"{where}: {module!r} has the rank {rank}, and adapter_config.json says {stated}, so its scale is "
-                "unknown; correct r, rank_pattern and alpha_pattern there."
+                f"{where}: {module!r} has the rank {rank}, and adapter_config.json says {stated}, so the LoRA scale "
+                "alpha / rank is unknown. Correct r, rank_pattern and alpha_pattern in that file."
             )
         alpha = _of_module(config.get("alpha_pattern"), module, config.get("lora_alpha", 8))
         found[module] = _Pair(both["A"], both["B"], alpha / (rank**0.5 if config.get("use_rslora") else rank))
@@ -321,8 +355,9 @@ def _check_fit(where: str, name: str, shape: tuple[int, ...], parameter: Any, *,
     first = int(may_grow)
     if parameter is None or shape[first:] != parameter.shape[first:]:
         raise ValueError(
-            f"{where}: its {name!r} is for a layer of the shape {list(shape)}, which the model lacks; give the right "
-            "model as base=, and as many classes= as it was trained with."
+            f"{where}: the adapter's {name!r} is for a layer of shape {list(shape)}, which the base model does not "
+            "have. Check how the adapter was trained, then give the right model as base= and the same number of "
+            "classes as classes=."
         )
 
 

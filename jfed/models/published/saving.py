@@ -88,9 +88,12 @@ def save_pretrained(
     where, target = "save_pretrained", _files.located(folder)
     base, whole = published(where, model)
     if dtype not in (None, jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
-        raise ValueError(f"{where}(dtype={dtype!r}): take jnp.float32 or jnp.bfloat16.")
+        raise ValueError(f"{where}(dtype={dtype!r}): dtype must be jnp.float32 or jnp.bfloat16.")
     if base.folder is not None and target.resolve() == base.folder.resolve():
-        raise ValueError(f"{where}({str(folder)!r}): the model was loaded from there; name another folder.")
+        raise ValueError(
+            f"{where}({str(folder)!r}): the model was loaded from there, and saving would overwrite its files. Save "
+            "to another folder."
+        )
     frozen = model.frozen if isinstance(model, Part) else None
     if _sharding.needs_others((params, frozen)):
         params, frozen = _sharding.on_first_host((params, frozen))
@@ -152,7 +155,10 @@ def save_adapter(
     where, target = "save_adapter", _files.located(folder)
     base, whole = published(where, model)
     if base.folder is None:
-        raise ValueError(f"{where}(model): its frozen weights are in no files for PEFT to load; use save_pretrained.")
+        raise ValueError(
+            f"{where}(model): the base model was not loaded from files, so PEFT would have no base weights for the "
+            "adapter. Save the whole model with models.save_pretrained."
+        )
     if _sharding.needs_others(params):
         params = _sharding.on_first_host(params)
         return Path(
@@ -160,15 +166,24 @@ def save_adapter(
         )
     arrays, factors = _arrays_and_factors(whole(params))
     if not factors:
-        raise ValueError(f"{where}(model): it has no factors; make it with models.lora, or use save_pretrained.")
+        raise ValueError(
+            f"{where}(model): this model has no LoRA matrices to save. Pass the model that models.lora returns, or "
+            "save the whole model with models.save_pretrained."
+        )
     if any(one.added is not None for one in factors.values()):
-        raise ValueError(f"{where}(params): FLoRA and FedEx-LoRA change the matrices themselves; use save_pretrained.")
+        raise ValueError(
+            f"{where}(params): FLoRA and FedEx-LoRA also change the base weights, which an adapter cannot store. Save "
+            "the whole model with models.save_pretrained."
+        )
     places = _places(where, base, arrays)
     head = [path for path in arrays if path.startswith("head/") and base.architecture.head in CLASSIFIERS]
     loaded = tree.by_path(base.params)
     for path, x in tree.by_path(arrays).items():
         if path not in head and x is not loaded.get(path) and not np.array_equal(x, loaded.get(path, ())):
-            raise ValueError(f"{where}(params): {path} differs from the published model; use save_pretrained.")
+            raise ValueError(
+                f"{where}(params): {path} differs from the pretrained model, but an adapter stores only LoRA matrices "
+                "and a classification head. Save the whole model with models.save_pretrained."
+            )
 
     scale = next(iter(factors.values())).scale
     kind = base.kind
@@ -203,7 +218,8 @@ def save_adapter(
             _folders.clear_for_adapter(target, name)
         elif tokenizer is not None:
             raise ValueError(
-                f"{where}(tokenizer=...): it would replace the model's own in {target}; name another folder."
+                f"{where}(tokenizer=...): this would overwrite the base model's own tokenizer in {target}. Save the "
+                "adapter to another folder."
             )
         if tokenizer is not None:
             for outdated in _folders.matching(target, _hub.TOKENIZER_FILES):
@@ -250,9 +266,9 @@ class _Merged:
         if self._lost > _ROUNDED**2 * self._changed:
             messages.warn(
                 messages.DoubtfulModel,
-                "save_pretrained: rounding to bfloat16 alters the change that LoRA has learned by "
+                "save_pretrained: rounding the merged weights to bfloat16 changes the LoRA update by "
                 f"{(self._lost / self._changed) ** 0.5:.0%}",
-                "Give dtype=jnp.float32, or call save_adapter",
+                "Give dtype=jnp.float32, or save the adapter unmerged with models.save_adapter",
             )
 
 
@@ -298,8 +314,9 @@ def _places(where: str, model: Pretrained, arrays: dict[str, Any]) -> dict[str, 
     places = kinds.tensors(kind._replace(prefix="") if model.architecture.head == "none" else kind, model.architecture)
     if odd := arrays.keys() - places.keys():
         raise ValueError(
-            f"{where}(params): the published model has no place for {min(odd)}; give the params that belong to this "
-            "model, and keep soft prompts and adapters with jfed.checkpoint."
+            f"{where}(params): the params contain {min(odd)}, which the pretrained model's file format cannot store. "
+            "Check that the params belong to this model. Save soft prompts and bottleneck adapters with "
+            "jfed.checkpoint instead."
         )
     return places
 
@@ -369,7 +386,10 @@ def _with_tokenizer(where: str, files: dict[Path, bytes], name: str | os.PathLik
         return files
     folder = _hub.folder(where, name, _hub.SMALL_FILES, None) if isinstance(name, str | os.PathLike) else None
     if folder is None or not _hub.has_tokenizer(folder):
-        raise ValueError(f"{where}(tokenizer={_validate.shown(name)}): give the name or folder of a tokenizer's files.")
+        raise ValueError(
+            f"{where}(tokenizer={_validate.shown(name)}): jfed found no tokenizer files for this value. Pass the name "
+            "or folder of a tokenizer, as a string or path."
+        )
     kept = {path: content for path, content in files.items() if path.as_posix() not in _hub.TOKENIZER_FILES}
     paths = _folders.matching(folder, _hub.TOKENIZER_FILES)
     return kept | {path.relative_to(folder): path.read_bytes() for path in paths}
@@ -389,7 +409,8 @@ def _checked_ends(end: Any, vocabulary: int) -> tuple[int, ...]:
         if all(0 <= token < vocabulary for token in ends):
             return ends
     raise ValueError(
-        f"save_pretrained(end={_validate.shown(end)}): give tokens in [0, {vocabulary}), such as tokenizer.ends."
+        f"save_pretrained(end={_validate.shown(end)}): end must contain ids of end-of-text tokens in the model's "
+        f"vocabulary; give tokens in [0, {vocabulary}), such as tokenizer.ends."
     )
 
 

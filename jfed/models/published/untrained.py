@@ -48,14 +48,19 @@ def from_config(
     >>> sum(x.size for x in jax.tree.leaves(jax.eval_shape(model.init, jax.random.key(0))))
     124439808
     """
-    _validate.within("from_config", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
+    _validate.within(
+        "from_config", "dropout", dropout, 0.0, 1.0, "use 0.0 for no dropout, or a typical value such as 0.1"
+    )
     if recompute is not None:
         _validate.flags("from_config", recompute=recompute)
     name, folder, settings = _located(config)
     where = f"from_config({name!r})"
     architecture = kinds.architecture_of(where, settings)._replace(head="tokens", dropout=dropout)
     if not architecture.causal:
-        raise ValueError(f"{where}: it does not predict the next token. Take the config of one such as GPT-2 or Llama.")
+        raise ValueError(
+            f"{where}: this architecture does not predict the next token, and from_config builds only causal language "
+            "models. Use the config of a model such as GPT-2 or Llama."
+        )
     shapes = _shapes(where, settings, architecture)
     deviation = settings.get("initializer_range", 0.02)
     _validate.positive(where, "initializer_range", deviation, "0.02 is usual")
@@ -85,7 +90,10 @@ def _located(config: str | os.PathLike | Mapping[str, Any]) -> tuple[str, Any, C
     path: Path = _files.located(config)
     file = path / "config.json" if path.is_dir() else path
     if not file.is_file():
-        raise ValueError(f"from_config({str(config)!r}): there is no file {file}. Give a config.json, or its content.")
+        raise ValueError(
+            f"from_config({str(config)!r}): there is no file {file}. Pass the path of a config.json, or its content "
+            "as a dict."
+        )
     return str(config), file.parent, dict(_hub.settings(file))
 
 
@@ -95,7 +103,7 @@ def _shapes(where: str, config: Config, architecture: Architecture) -> dict[str,
     vocabulary: Any = config.get("vocab_size", 50257 if is_gpt2 else None)
     hidden: Any = config.get("n_inner") or 4 * architecture.width if is_gpt2 else config.get("intermediate_size")
     for name, size in (("vocab_size", vocabulary), ("n_inner" if is_gpt2 else "intermediate_size", hidden)):
-        _validate.at_least_one(where, name, size, "the config must state it")
+        _validate.at_least_one(where, name, size, "set it in the config")
     places = kinds.tensors(kind, architecture)
     if config.get("tie_word_embeddings", kind.tied):
         del places[_weights.HEAD_TABLE]

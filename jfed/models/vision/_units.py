@@ -51,11 +51,17 @@ def checked_norm(where: str, norm: str, groups: int | None, channels: int) -> No
         raise ValueError(f"{where}(norm={norm!r}): it must be 'group' or 'batch'.")
     if norm == "batch":
         if groups is not None:
-            raise ValueError(f"{where}(norm='batch', groups={groups!r}): only norm='group' has groups; leave one out.")
+            raise ValueError(
+                f"{where}(norm='batch', groups={groups!r}): only norm='group' has groups. Remove the groups argument, "
+                "or use norm='group'."
+            )
         return Norm(norm, None)
     groups = 2 if groups is None else groups
     if not _validate.is_whole(groups, 1) or channels % groups:
-        raise ValueError(f"{where}(groups={groups!r}): it must divide the {channels} channels of a layer; 2 is usual.")
+        raise ValueError(
+            f"{where}(groups={groups!r}): the number of GroupNorm groups must divide the {channels} channels of a "
+            f"layer. Use a divisor of {channels}, such as the default groups=2."
+        )
     return Norm(norm, int(groups))
 
 
@@ -64,15 +70,15 @@ def checked_sizes(where: str, image_shape: Any, num_classes: int, *, least_side:
     shape = tuple(image_shape) if isinstance(image_shape, tuple | list) else ()
     if len(shape) != 3 or not all(_validate.is_whole(size, 1) for size in shape):
         raise ValueError(
-            f"{where}(image_shape={image_shape!r}): it must be (height, width, channels), such as (32, 32, 3) or for "
-            "grey images (28, 28, 1); give the number of classes as num_classes=."
+            f"{where}(image_shape={image_shape!r}): it must be (height, width, channels), such as (32, 32, 3), or "
+            "(28, 28, 1) for grey images. If you meant the number of classes, pass num_classes=."
         )
     if min(shape[:2]) < least_side:
         raise ValueError(
-            f"{where}(image_shape={shape}): its layers need sides of at least {least_side} pixels; enlarge the images, "
-            "or take resnet20, which reads any size."
+            f"{where}(image_shape={shape}): this model needs a height and width of at least {least_side} pixels. "
+            "Enlarge the images, or use resnet20, which accepts any size."
         )
-    _validate.at_least_one(where, "num_classes", num_classes, "it is the number of labels")
+    _validate.at_least_one(where, "num_classes", num_classes, "set it to the number of classes in your data")
     return int(shape[0]), int(shape[1]), int(shape[2])
 
 
@@ -84,9 +90,12 @@ def pixels(where: str, x: jax.Array, image_shape: ImageShape, dtype: Any, *, any
     if x.shape[1:] == (image_shape[2], *image_shape[:2]):
         cure = "put channels last with x.transpose(0, 2, 3, 1)"
     elif x.ndim == 4:
-        cure = f"build it with image_shape={x.shape[1:]}"
+        cure = f"for your images, build the model with image_shape={x.shape[1:]}"
     else:
-        cure = "give images [B, height, width, channels], for grey ones x[..., None]"
+        cure = (
+            "pass a batch of shape [batch, height, width, channels], and use x[..., None] to add the channel axis to "
+            "grey images"
+        )
     raise ValueError(f"{where}(x of shape {x.shape}): the model takes images of shape {image_shape}; {cure}.")
 
 

@@ -91,7 +91,7 @@ def _vgg(
         return features, layers.dense(params["head"], features)
 
     paths = [f"stage_{stage}/unit_{i}" for stage, depth in enumerate(depths) for i in range(depth)]
-    units = _normalised_in_sequence(paths) if norm == "batch" else submodels.mixing(f"take {where} with norm='batch'")
+    units = _normalised_in_sequence(paths) if norm == "batch" else submodels.mixing(f"use {where} with norm='batch'")
     return submodels.declared(_units.model(layout, forward, normalisation), units)
 
 
@@ -122,7 +122,7 @@ def heterofl_cnn(image_shape: ImageShape = (28, 28, 1), num_classes: int = 10, *
     (512, 10)
     """
     image_shape = _units.checked_sizes("heterofl_cnn", image_shape, num_classes, least_side=8)
-    _validate.positive("heterofl_cnn", "width", width, "1 is the paper's largest model, and 0.0625 its smallest")
+    _validate.positive("heterofl_cnn", "width", width, "the paper uses widths from 0.0625 to 1")
     norm = _units.Norm("batch", None)
     channels = [image_shape[2], *(math.ceil(width * whole) for whole in (64, 128, 256, 512))]
     paths = [f"unit_{i}" for i in range(4)]

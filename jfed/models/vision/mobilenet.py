@@ -92,7 +92,7 @@ def mobilenet_v2(
 
     layout = _layout(blocks, normalisation, image_shape[2], _rounded(1280 * max(1.0, width)), num_classes)
     model = _units.model(layout, _cpu.without_slow_ways(forward), normalisation)
-    units = _hidden_units(blocks) if norm == "batch" else submodels.mixing(f"take {where} with norm='batch'")
+    units = _hidden_units(blocks) if norm == "batch" else submodels.mixing(f"use {where} with norm='batch'")
     return submodels.declared(model, units)
 
 

@@ -82,9 +82,12 @@ def _sub_models(where: str, design: _residual.Design, norm: str) -> submodels.La
     """The units of a ResNet, or why it has no sub-models."""
     if norm == "group":
         shortcut = " and shortcut='conv'" if design.shortcut == "pad" else ""
-        return submodels.mixing(f"take {where} with norm='batch'{shortcut}")
+        return submodels.mixing(f"use {where} with norm='batch'{shortcut}")
     if design.shortcut == "pad":
-        return f"its padded shortcuts move channels out of a sub-model; take {where} with shortcut='conv'."
+        return (
+            "jfed cannot cut sub-models from this ResNet, because its zero-padded shortcuts shift channels out of the "
+            f"sub-model. Use {where} with shortcut='conv'."
+        )
     return _residual.units(design)
 
 

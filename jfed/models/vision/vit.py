@@ -18,8 +18,8 @@ from jfed.models.vision import _units
 from jfed.models.vision._units import ImageShape, Initial
 
 _NO_SUB_MODELS = (
-    "its LayerNorm mixes units, so a masked model would differ from a narrow one; take mobilenet_v2 or resnet18 with "
-    "norm='batch'."
+    "jfed cannot cut sub-models from a ViT, because LayerNorm mixes units that a sub-model keeps with those that it "
+    "drops. Use mobilenet_v2 or resnet18 with norm='batch'."
 )
 
 
@@ -58,12 +58,12 @@ def vit(
     image_shape = _units.checked_sizes("vit", image_shape, num_classes)
     sizes = {"patch": patch, "width": width, "depth": depth, "heads": heads, "mlp_ratio": mlp_ratio}
     for name, size in sizes.items():
-        _validate.at_least_one("vit", name, size, "leave it out for the default")
-    _validate.within("vit", "dropout", dropout, 0.0, 1.0, "0.0 is no dropout, a usual value 0.1")
+        _validate.at_least_one("vit", name, size, "omit the argument to use its default")
+    _validate.within("vit", "dropout", dropout, 0.0, 1.0, "use 0.0 for no dropout, or a typical value such as 0.1")
     if image_shape[0] % patch or image_shape[1] % patch:
         raise ValueError(
-            f"vit(patch={patch}): it must divide both sides of images of shape {image_shape}; choose a patch that "
-            "does, or resize the images."
+            f"vit(patch={patch}): the patch size must divide the height and width of the images, whose shape is "
+            f"{image_shape}. Choose another patch size, or resize the images."
         )
     if width % heads:
         raise ValueError(

@@ -26,5 +26,8 @@ def _grouped_product(
 ) -> Array:
     del out_dtype  # the graph converts the result
     if ends is None or bias is not None or (rows.ndim, matrices.ndim) != (2, 3):
-        raise Unsupported("it takes rows [M, K], matrices [G, K, N] and offsets. Use torch.bmm, and add a bias later")
+        raise Unsupported(
+            "jfed supports it only for rows [M, K] and matrices [G, K, N], with offsets and without a bias. Use "
+            "torch.bmm for other shapes, and add any bias in a separate step"
+        )
     return _grouped.product(rows, matrices, jnp.diff(ends, prepend=0))

@@ -67,7 +67,10 @@ def _put(x: Array, indices: Sequence[Array | None], values: Array, accumulate: b
     axis, mask = given[0]
     later = x.ndim - axis - mask.ndim
     if len(given) > 1 or (values.ndim > later and values.size > 1):
-        raise Unsupported("the number of entries that a mask selects depends on data. Use torch.where(mask, a, b)")
+        raise Unsupported(
+            "it assigns to the entries that a boolean mask selects, and their number depends on the data. Use "
+            "torch.where(mask, a, b) instead"
+        )
     return jnp.where(mask.reshape(mask.shape + (1,) * later), x + values if accumulate else values, x)
 
 
@@ -77,6 +80,8 @@ def _embedding(
 ) -> Array:
     del sparse  # the form in which PyTorch stores the gradient
     if by_frequency:
-        raise Unsupported("it scales gradients by frequency. Set scale_grad_by_freq=False")
+        raise Unsupported(
+            "jfed does not support scaling its gradients by token frequency. Set scale_grad_by_freq=False"
+        )
     rows = layers.rows(table, tokens)
     return rows if padding < 0 else jnp.where(tokens[..., None] == padding, lax.stop_gradient(rows), rows)

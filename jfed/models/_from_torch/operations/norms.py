@@ -45,8 +45,8 @@ def _batch_moments(x: Array, real: Array | None) -> tuple[Array, Array, Array]:
     """Mean and variance of each channel over the real rows, and the number of entries that they are taken from."""
     if real is not None and real.shape != x.shape[:1]:
         raise Unsupported(
-            f"its first axis has {len(x)} rows and the batch {len(real)}, so the padding rows of a short batch cannot "
-            "be excluded. Keep the batch as the first axis of BatchNorm, or use GroupNorm"
+            f"the input's first axis has {len(x)} rows, but the batch has {len(real)}, so jfed cannot exclude the "
+            "padding rows of a short batch. Keep the batch as the first axis of BatchNorm's input, or use GroupNorm"
         )
     x = wide(jnp.moveaxis(x, 1, -1))
     rows = jnp.asarray(len(x), x.dtype) if real is None else real.sum(dtype=x.dtype)
