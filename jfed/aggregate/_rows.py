@@ -114,13 +114,16 @@ def malicious_among(is_malicious: Callable[..., jax.Array], ids: jax.Array, roun
     """Calls a user's `is_malicious(ids)`, with the round if it has an argument `round`; bool in the shape of `ids`."""
     if not callable(is_malicious):
         raise ValueError(
-            f"is_malicious={_validate.shown(is_malicious)}: it must be a function of the ids; poisoning.attackers "
-            "makes one of a number or a list of clients."
+            f"is_malicious={_validate.shown(is_malicious)}: it must be a function of the clients' ids. Make one with "
+            "poisoning.attackers(3) for three attackers, or poisoning.attackers([0, 5]) for given ids."
         )
     if not _validate.takes(is_malicious, "round"):
         flags = is_malicious(ids)
     elif round is None:
-        raise ValueError("is_malicious(ids, round): the round is not known; pass it to update, as round=....")
+        raise ValueError(
+            "is_malicious(ids, round): this function takes the round, but the round is not known. Pass it to the "
+            "aggregator, as in aggregator.update(..., round=t)."
+        )
     else:
         flags = is_malicious(ids, round=round)
     return jnp.broadcast_to(jnp.asarray(flags, bool), jnp.shape(ids))

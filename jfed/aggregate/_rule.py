@@ -44,7 +44,10 @@ class Round:
     def key_for(self, where: str) -> jax.Array:
         """The key, which a random rule needs; each rule in a chain or a partition gets its own."""
         if self.key is None:
-            raise ValueError(f"{where}(key=None): it draws random numbers; pass update a jax.random.key.")
+            raise ValueError(
+                f"{where}(key=None): this aggregator draws random numbers and needs a key. Call its update with "
+                "key=jax.random.key(seed)."
+            )
         return _chains.own_key(self.key)
 
 
@@ -142,6 +145,10 @@ def check_like_model(where: str, seen: Round, cure: str) -> Tree:
     model = tree.trained(seen.params)
     shapes = jax.tree.map(lambda x: x.shape[1:], seen.stack)
     if seen.params is None or shapes != jax.tree.map(jnp.shape, model):
-        found = "update was given no params" if seen.params is None else "the messages have other shapes than the model"
-        raise ValueError(f"{where}: it compares messages with the global model, and {found}; {cure}.")
+        found = (
+            "its update was given no params"
+            if seen.params is None
+            else "the messages have different shapes than the model"
+        )
+        raise ValueError(f"{where}: this aggregator compares messages with the global model, but {found}; {cure}.")
     return model

@@ -139,7 +139,7 @@ def alie(z: float) -> Attack:
     >>> print(alie(1.5)(jnp.array([1.0, 3.0, 9.0]), ids == 2, ids != 2, ids, None))
     [1.  3.  0.5]
     """
-    check_number("alie", "z", z, "alie_z(clients, byzantine) is the paper's")
+    check_number("alie", "z", z, "aggregate.alie_z(clients, byzantine) computes the paper's value")
 
     def attack(stack, malicious, honest, ids, key):
         mean = combine(stack, alike(honest))
@@ -159,11 +159,13 @@ def alie_z(clients: int, byzantine: int) -> float:
     0.253 1.43
     """
     _validate.at_least_one("alie_z", "byzantine", byzantine, "at least one client must attack")
-    _validate.at_least_one("alie_z", "clients", clients, "count all clients of a round")
+    _validate.at_least_one(
+        "alie_z", "clients", clients, "it is the number of all clients in a round, attackers included"
+    )
     if 2 * byzantine >= clients:
         raise ValueError(
-            f"alie_z(clients={clients}, byzantine={byzantine}): byzantine must be below half of clients; a majority "
-            "of malicious clients needs no others, so choose any z."
+            f"alie_z(clients={clients}, byzantine={byzantine}): the formula for z needs byzantine below half of "
+            "clients. Lower byzantine, or pass a z of your choice to aggregate.alie."
         )
     s = clients // 2 + 1 - byzantine
     return NormalDist().inv_cdf((clients - byzantine - s) / (clients - byzantine))

@@ -34,8 +34,10 @@ def norm_clipping(max_norm: float | None = None, *, noise: float = 0.0) -> optax
     2.0
     """
     if max_norm is not None:
-        _validate.positive("norm_clipping", "max_norm", max_norm, "None takes the median norm of each round")
-    _validate.at_least_zero("norm_clipping", "noise", noise, "0.001 is a start")
+        _validate.positive(
+            "norm_clipping", "max_norm", max_norm, "leave it out to clip to the median norm of each round"
+        )
+    _validate.at_least_zero("norm_clipping", "noise", noise, "0.001 is a good start")
 
     def decide(seen: Round, state: Tree) -> Decision:
         lengths = norms(seen.stack)
@@ -61,10 +63,15 @@ def rlr(threshold: float) -> optax.GradientTransformationExtraArgs:
     >>> print(jax.jit(agg.update)(stack, agg.init(stack[0]), weights=jnp.ones(4))[0])
     [ 2. -3.]
     """
-    _validate.at_least_zero("rlr", "threshold", threshold, "take more than the attackers of a round, such as 4 of 10")
+    _validate.at_least_zero(
+        "rlr",
+        "threshold",
+        threshold,
+        "choose more than the number of attackers in a round; the authors use 4 for 10 clients",
+    )
 
     def decide(seen: Round, state: Tree) -> Decision:
-        warn_of_too_few("rlr", "threshold", threshold, seen.weights, "reverses every coordinate")
+        warn_of_too_few("rlr", "threshold", threshold, seen.weights, "reverses every coordinate of the update")
         mean, votes = combine(seen.stack, shares(seen.weights)), sum_of_signs(seen.stack, seen.present)
         return Decision(jax.tree.map(lambda x, vote: jnp.where(jnp.abs(vote) < threshold, -x, x), mean, votes))
 

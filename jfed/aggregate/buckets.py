@@ -42,18 +42,22 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
     >>> print(jax.jit(agg.update)(stack, agg.init(0.0), weights=jnp.ones(6), key=key)[0])
     1.0
     """
-    _validate.at_least_one("bucketing", "size", size, "2 is usual, 1 keeps clients apart")
+    _validate.at_least_one("bucketing", "size", size, "2 is usual, and 1 turns bucketing off")
     inner = optax.with_extra_args_support(aggregator)
     if traits(inner).by_client:
         raise ValueError(
-            "bucketing(aggregator): it keeps a state for each client, and buckets are drawn anew in each round; take "
-            "foolsgold(history=False), and put `counting` around the bucketing."
+            "bucketing(aggregator): the aggregator keeps a state for each client, but it would see only buckets, which "
+            "change in each round. For foolsgold, pass history=False; for counting, put `counting` around the "
+            "bucketing."
         )
 
     def update_fn(stack, state, params=None, *, weights, ids=None, key=None, **extra_args):
         check_stack(stack)
         if key is None:
-            raise ValueError("bucketing(key=None): buckets are random; pass update a jax.random.key.")
+            raise ValueError(
+                "bucketing(key=None): the buckets are drawn at random, which needs a key. Call update with "
+                "key=jax.random.key(seed)."
+            )
         ids = slots(weights) if ids is None else ids
         bucket_key, inner_key = jax.random.split(_chains.own_key(key))
         members = _buckets(bucket_key, weights > 0, ids, size)

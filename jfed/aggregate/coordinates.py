@@ -63,7 +63,14 @@ def trimmed_mean(trim: float) -> optax.GradientTransformationExtraArgs:
     2.0
     """
     most = float(np.nextafter(0.5, 0))
-    _validate.within("trimmed_mean", "trim", trim, 0.0, most, "use median() for 0.5")
+    _validate.within(
+        "trimmed_mean",
+        "trim",
+        trim,
+        0.0,
+        most,
+        "it is the fraction trimmed from each end, and for 0.5 use aggregate.median()",
+    )
 
     def dropped(m: jax.Array) -> jax.Array:
         # In floats 0.29 * 100 may be a little less than 29.

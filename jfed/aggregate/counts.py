@@ -51,8 +51,8 @@ def counting(
     """
     if not is_filter(aggregator):
         raise ValueError(
-            "counting(aggregator): it leaves out no whole message, so there is nothing to count; use it as it is, or "
-            "take a filter, such as multi_krum."
+            "counting(aggregator): this aggregator leaves out no whole message, so there are no rejected clients to "
+            "count. Use it without `counting`, or use an aggregator that rejects clients, such as multi_krum."
         )
     inner = optax.with_extra_args_support(aggregator)
 
@@ -81,6 +81,9 @@ def shares_left_out(state: Tree) -> dict[str, jax.Array]:
     """
     found = _optimizer.nodes(state, Counts)
     if not found:
-        raise ValueError("shares_left_out(state): it holds no counts; give the method aggregator=counting(...).")
+        raise ValueError(
+            "shares_left_out(state): the state holds no counts of rejected clients. Train the method with "
+            "aggregator=aggregate.counting(...)."
+        )
     honest, malicious = found[0].left_out / found[0].received
     return {"honest_left_out": honest, "malicious_left_out": malicious}

@@ -76,7 +76,7 @@ def geometric_median(*, iterations: int = 8, smoothing: float = 1e-6) -> optax.G
     3.0
     """
     _validate.at_least_one("geometric_median", "iterations", iterations, "8 is usual")
-    _validate.positive("geometric_median", "smoothing", smoothing, "1e-6 is RFA's")
+    _validate.positive("geometric_median", "smoothing", smoothing, "the RFA paper uses 1e-6")
 
     def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Tree:
         alpha, trained = shares(weights), tree.trained(stack)
@@ -119,7 +119,12 @@ def centred_clipping(radius: float, *, iterations: int = 1) -> optax.GradientTra
     1.667 1.667
     """
     _validate.positive("centred_clipping", "radius", radius, "a good start is the norm of an honest message")
-    _validate.at_least_one("centred_clipping", "iterations", iterations, "1 is usual, 3 where messages change fast")
+    _validate.at_least_one(
+        "centred_clipping",
+        "iterations",
+        iterations,
+        "1 is usual, and 3 suits updates that change quickly between rounds",
+    )
 
     def update_fn(stack, state, params=None, *, weights, **extra_args):
         check_stack(stack)
@@ -187,7 +192,7 @@ def _nearest(where: str, byzantine: int, keep: int) -> optax.GradientTransformat
 
     def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Filtered:
         if byzantine:
-            warn_of_too_few("multi_krum", "keep", keep, weights, "leaves out none")
+            warn_of_too_few("multi_krum", "keep", keep, weights, "leaves out none of them")
         present = weights > 0
         squares = _pairs.squared_distances(tree.trained(stack), present)
         kept = lowest(_pairs.krum_scores(squares, present, byzantine), present, ids, keep)

@@ -97,9 +97,11 @@ def dnc(byzantine: int, *, coordinates: float = 0.2, iterations: int = 5) -> opt
     """
     _validate.whole_number("dnc", "byzantine", byzantine, _BYZANTINE)
     _validate.has_value("dnc", "coordinates", coordinates, "Give a number, such as 0.2")
-    _validate.positive("dnc", "coordinates", coordinates, "0.2 is FLPoison's")
-    _validate.within("dnc", "coordinates", coordinates, 0, 1, "it is a share, such as 0.2")
-    _validate.at_least_one("dnc", "iterations", iterations, "5 is FLPoison's")
+    _validate.positive("dnc", "coordinates", coordinates, "the FLPoison benchmark uses 0.2")
+    _validate.within(
+        "dnc", "coordinates", coordinates, 0, 1, "it is the fraction of coordinates that are sampled, such as 0.2"
+    )
+    _validate.at_least_one("dnc", "iterations", iterations, "the FLPoison benchmark uses 5")
 
     def decide(seen: Round, state: Tree) -> Decision:
         def marked(key: jax.Array) -> jax.Array:
@@ -172,14 +174,14 @@ def flame(
     >>> print(jax.jit(agg.update)(stack, agg.init(stack[0]), weights=jnp.ones(3))[0])
     [1. 0.]
     """
-    _validate.at_least_zero("flame", "noise", noise, "0.001 is the paper's")
+    _validate.at_least_zero("flame", "noise", noise, "the paper uses 0.001")
     if cluster not in ("models", "updates"):
         raise ValueError(f'flame(cluster={cluster!r}): choose "models" or "updates".')
 
     def decide(seen: Round, state: Tree) -> Decision:
         products = _pairs.gram(seen.stack)
         if cluster == "models":
-            model = check_like_model("flame", seen, 'take flame(cluster="updates")')
+            model = check_like_model("flame", seen, 'use flame(cluster="updates"), which does not need the model')
             distances = _between_models(seen, products, tree.wide(model))
         else:
             distances = 1 - _pairs.cosines(products)

@@ -122,7 +122,10 @@ def fang_trimmed_mean() -> Attack:
 
     def attack(stack: Tree, malicious: jax.Array, honest: jax.Array, ids: jax.Array, key: jax.Array | None) -> Tree:
         if key is None:
-            raise ValueError("fang_trimmed_mean(key=None): it draws random numbers; pass update a jax.random.key.")
+            raise ValueError(
+                "fang_trimmed_mean(key=None): this attack draws random numbers and needs a key. Call the aggregator's "
+                "update with key=jax.random.key(seed)."
+            )
 
         def beyond(x: jax.Array, mean: jax.Array, key: jax.Array) -> jax.Array:
             side = jnp.where(mean > 0, 1.0, -1.0)

@@ -50,13 +50,22 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
     _validate.parts("fltrust", work=work)
     rows = {jnp.shape(x)[:1] for x in jax.tree.leaves(examples)}
     if len(rows) != 1 or rows & {(), (0,)}:
-        raise ValueError("fltrust(examples): all arrays need the same number of rows, and at least one; 100 is usual.")
+        raise ValueError(
+            "fltrust(examples): all arrays of the root data set need the same number of rows, at least one. Pass one "
+            "row for each example; the paper uses 100 examples."
+        )
     if steps is not None:
-        _validate.at_least_one("fltrust", "steps", steps, "give those of a client, work.steps(its examples)")
+        _validate.at_least_one(
+            "fltrust", "steps", steps, "use as many local steps as a client takes, work.steps(number of its examples)"
+        )
         work = work._replace(steps=lambda size: jnp.full_like(size, steps))
 
     def decide(seen: Round, state: Tree) -> Decision:
-        check_like_model("fltrust", seen, "take a method whose clients send only their update, such as fedavg")
+        check_like_model(
+            "fltrust",
+            seen,
+            "pass the model as params, and use a method whose clients send only their update, such as fedavg",
+        )
         params, root = jax.tree.map(jnp.asarray, (seen.params, examples))
         shared = Shared(params, root, seen.key_for("fltrust"), jnp.asarray(seen.round, jnp.int32))
         own = tree.wide(tree.trained(_server_update(work, shared)))
@@ -78,8 +87,8 @@ def _server_update(work: ClientWork, shared: Shared) -> Tree:
         if not any(x is None for x in jax.tree.leaves(shared.params, is_leaf=lambda x: x is None)):
             raise
         raise ValueError(
-            "fltrust: the server failed to train the global model, in which some parameters are None; if clients keep "
-            "these to themselves, as in fedper, take another aggregator, such as flame."
+            "fltrust: the server failed to train the global model, in which some parameters are None. If clients keep "
+            "those parameters local, as in fedper, use another aggregator, such as flame."
         ) from error
 
 
@@ -125,7 +134,7 @@ def foolsgold(
     """
     _validate.flags("foolsgold", history=history)
     if max_norm is not None:
-        _validate.positive("foolsgold", "max_norm", max_norm, "None clips no update")
+        _validate.positive("foolsgold", "max_norm", max_norm, "None turns clipping off")
     if history:
         _validate.at_least_one("foolsgold", "num_clients", num_clients, "it is the number of clients in the population")
 

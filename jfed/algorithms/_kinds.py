@@ -60,8 +60,9 @@ def kind_of_client(where: str, kind_of: np.ndarray, i: int | jax.Array) -> int:
         return kind_of[i]
     if kind_of.any():
         raise ValueError(
-            f"{where}.personal(i traced): models of several kinds do not fit one compiled program; for each client i, "
-            "call run.evaluate(metrics of its kind, method.personal(state, i), data.client(population, i))."
+            f"{where}.personal(i traced): clients have several architectures, so i must be a Python int, outside jit "
+            "and vmap. Loop over the clients, and call run.evaluate(metrics, method.personal(state, i), "
+            "data.client(population, i)) with each one's metrics."
         )
     return 0
 
@@ -75,7 +76,10 @@ def public_rows(key: jax.Array, public: jax.Array, count: int) -> jax.Array:
 def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, batch: int) -> Tree:
     """Epochs of an optimizer over `(x, target)`, in a new order each; running statistics do not change."""
     if target.ndim < 2:
-        raise ValueError(f"Kind(apply): its scores have shape {target.shape}; give them a last axis of classes.")
+        raise ValueError(
+            f"Kind(apply): it returns scores of shape {target.shape}, but distillation needs a last axis of classes. "
+            "Make it return scores of shape [batch, classes]."
+        )
     optimizer = statistics.beside(optimizer)
     steps = x.shape[0] // batch
 
@@ -115,15 +119,15 @@ def check(
     kind_of, count = np.asarray(kind_of), len(kinds)
     if kind_of.ndim != 1 or not np.issubdtype(kind_of.dtype, np.integer) or set(kind_of.tolist()) != set(range(count)):
         raise ValueError(
-            f"{where}(kind_of={_validate.shown(kind_of, str)}): one number in [0, {count}) for each client, "
-            "and a client of each kind."
+            f"{where}(kind_of={_validate.shown(kind_of, str)}): it must give each client the index of its "
+            f"architecture, an integer from 0 to {count - 1}. Use each index for at least one client."
         )
     _validate.at_least_one(where, "public_size", size, "5000 is usual")
     _validate.at_least_one(where, "batch", batch, "64 is usual")
     _validate.whole_number(where, "epochs", epochs, "it counts passes over the public examples")
     if size > public.shape[0] or size % batch:
         raise ValueError(
-            f"{where}(public_size={size}): at most the {public.shape[0]} public examples there are, and a multiple of "
-            f"the batch, {batch}."
+            f"{where}(public_size={size}): it must be at most the {public.shape[0]} public examples, and a multiple of "
+            f"the batch size, {batch}. Change public_size or batch."
         )
     return kind_of

@@ -24,8 +24,7 @@ from jfed.core import Tree
 from jfed.statistics import is_running
 
 _CAN_BE_SUMMED = (
-    "take quantize with 2 bits or more, and without `per`, `rounding` or error feedback; or random_k, count_sketch "
-    "or rotate"
+    "use quantize with 2 bits or more (without `per`, `rounding` or error feedback), random_k, count_sketch or rotate"
 )
 
 
@@ -108,8 +107,8 @@ def on_grid(message: Tree, decoded: Tree) -> Tree:
     bits = {node.decoder.name: bits_of_grid(node) for node in compress.nodes(message)}
     if others := [name for name, width in bits.items() if width is None]:
         raise ValueError(
-            f"secure_aggregation(...): this method changes each message before the sum, so those of the uplink "
-            f"{others[0]} cannot be added up under masks; take quantize alone, without error feedback."
+            "secure_aggregation(...): this method changes each message before the sum, so messages compressed by "
+            f"{others[0]} cannot be added up under masks; use quantize alone as the uplink, without error feedback."
         )
 
     def one(node: Any) -> Tree:

@@ -45,10 +45,13 @@ def specialised(
     """
     options = {name: x for name, x in options.items() if name != "server" or x is not None}
     for name in sorted(own.keys() & options.keys()):
-        cure = "leave it out, or use federated(work, ...)"
+        cure = "leave it out, or build your own variant with federated(work, ...)"
         if name == "server":
-            cure = "leave it out, as well as its server_rate and server_momentum, or take the method federated"
-        raise ValueError(f"{where}({name}=...): {where} decides that itself; {cure}.")
+            cure = (
+                "leave it out, along with server_rate and server_momentum, or use the method federated, which accepts "
+                "any server optimizer"
+            )
+        raise ValueError(f"{where}({name}=...): {where} sets `{name}` itself, so you cannot pass it; {cure}.")
     method = _declaration.changed(federated(work, **own, **options), name=where)
     if needs_mean:
         method = declared(method, needs_mean=True)
@@ -73,7 +76,7 @@ def server_of(where: str, server: Any) -> optax.GradientTransformationExtraArgs:
     return _optimizer.widened(statistics.beside(server))
 
 
-SENDS_MORE = "clients send more than an update", "take another method, such as fedavg"
+SENDS_MORE = "clients send more than an update", "use another method, such as fedavg"
 """Why noise on what the uplink sees is not enough, and the cure."""
 
 
@@ -110,8 +113,8 @@ def remade(where: str, work: ClientWork, *, gradient: Callable | None = None, op
     _validate.parts(where, work=work)
     if work.remake is None:
         raise ValueError(
-            f"{where}(work): this work does not say how to remake it; make it with local.sgd or local.full_batch, or "
-            "give yours a `remake`."
+            f"{where}(work): this method must change the work's gradient or optimizer, but the work has no `remake` "
+            "function. Make the work with local.sgd or local.full_batch, or give yours a `remake`."
         )
     return work.remake(
         lambda g, o: (functools.partial(gradient, g) if gradient else g, statistics.beside(optimizer(o)))
@@ -130,8 +133,8 @@ def whole_of(where: str, work: ClientWork) -> Callable:
     check_examples(where, work, "it looks at all examples of a client at once")
     if work.whole is None:
         raise ValueError(
-            f"{where}(work): this work does not say what its loss over all examples is; make it with jfed.local, or "
-            "give yours a `whole`."
+            f"{where}(work): this method needs the loss over all examples of a client, but the work has no `whole` "
+            "function to compute it. Make the work with local.sgd or local.full_batch, or give yours a `whole`."
         )
     return work.whole
 

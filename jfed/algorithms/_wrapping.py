@@ -50,16 +50,20 @@ def wrapped(
     functions = {name: function for name, function in given.items() if function is not None}
     for name, function in functions.items():
         if not callable(function):
-            raise ValueError(f"wrapped({name}={_validate.shown(function)}): give a function, or leave it out.")
+            raise ValueError(
+                f"wrapped({name}={_validate.shown(function)}): it must be a function. Pass a function, or leave out "
+                f"`{name}` to keep that of the wrapped method."
+            )
     if init is not None and round is not None and params is None:
         raise ValueError(
-            "wrapped(params=None): the global model would be read from your state. Give "
-            "params=lambda state: method.params(its part of the state)."
+            "wrapped(params=None): your `init` and `round` define a new state, and jfed cannot find the global model "
+            "in it. Pass params=lambda state: method.params(inner), where inner is the wrapped method's state within "
+            "yours."
         )
     if functions.keys() >= {"init", "round", "params"} and personal is None and method.personal is not None:
         raise ValueError(
-            "wrapped(personal=None): the method has personal models, and they would be read from your state. Give "
-            "personal=lambda state, i: method.personal(its part of the state, i), or wrap "
-            "method._replace(personal=None)."
+            "wrapped(personal=None): the method has personal models, and jfed cannot find them in your new state. Pass "
+            "personal=lambda state, i: method.personal(inner, i), where inner is the method's state within yours, or "
+            "wrap method._replace(personal=None)."
         )
     return (method if isinstance(method, Declared) else Declared(*method))._replace(**functions)

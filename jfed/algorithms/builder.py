@@ -168,10 +168,14 @@ def build(
     )
     _check(at_client, at_server, has_personal=personal is not None, global_model=global_model)
     if select is not None and update is None:
-        raise ValueError(f"{name}(select=...): it shares the server's state with `update`; give that function too.")
+        raise ValueError(
+            f"{name}(select=...): `select` shares the server's state with `update`, but no `update` was given. Pass a "
+            "function as `update` too."
+        )
     if tested_model is not None and not global_model:
         raise ValueError(
-            f"{name}(tested_model=...): global_model=False says that there is none; leave out one of them."
+            f"{name}(tested_model=...): it chooses the global model to test, but global_model=False says that there is "
+            "no global model. Leave out tested_model or global_model=False."
         )
     tracks_clients = needs_mean and equal_weights and memory is not None and not stacked
     inner = _federated(*_first_types.typed(at_client, at_server, down), down, tracks_clients)
@@ -298,27 +302,49 @@ def _check(at_client: AtClient, at_server: AtServer, *, has_personal: bool, glob
     if at_server.update is None:
         for name in ("state", "stacked", "compressed"):
             if getattr(at_server, name):
-                raise ValueError(f"{where}({name}=...): only `update` could use it; give that function too.")
+                raise ValueError(
+                    f"{where}({name}=...): only `update` could use it, but no `update` was given. Pass a function as "
+                    f"`update`, or leave out `{name}`."
+                )
     elif "server" in given:
-        raise ValueError(f"{where}(server=...): {where} has its own rule for the server's step; leave it out.")
+        raise ValueError(
+            f"{where}(server=...): {where} has its own rule for the server's step and cannot use a server optimizer; "
+            "leave it out."
+        )
     if at_client.up is None and (at_client.memory is not None or at_client.path_length):
         name = "path_length" if at_client.path_length else "memory"
-        raise ValueError(f"{where}({name}=...): only `up` could use it; give that function too.")
+        raise ValueError(
+            f"{where}({name}=...): only `up` could use it, but no `up` was given. Pass a function as `up`, or leave "
+            f"out `{name}`."
+        )
     if at_client.after_step is not None and at_client.path_length:
         raise ValueError(
-            f"{where}(path_length=True): `after_step` may change the steps, so their length is not known; leave out "
-            "one of them."
+            f"{where}(path_length=True): `after_step` may change the local steps, so their length is not known. Leave "
+            "out path_length or after_step."
         )
     if at_client.of_gradients and at_client.work.remake is not None:
         raise ValueError(
-            f"{where}(work): it needs gradients, and this work takes local steps. Give local.gradient(loss); for "
-            "compare, write @declare.method(name, gradients=True) above the method."
+            f"{where}(work): this method needs gradients from its clients, but this work takes local steps. Pass "
+            "local.gradient(loss) as the work; for compare, decorate your method with @declare.method(name, "
+            "gradients=True)."
         )
     if at_client.up is not None and at_client.work.remake is None and not at_client.of_gradients:
-        raise ValueError(f"{where}(work): this work takes no steps; make it with local.sgd or local.full_batch.")
+        raise ValueError(
+            f"{where}(work): this method needs local training, but this work takes no local steps. Make the work with "
+            "local.sgd or local.full_batch."
+        )
     if at_server.stacked and (odd := sorted(given & {"aggregator", "summed_as", "normalise_by"})):
-        raise ValueError(f"{where}({odd[0]}=...): the server of {where} needs each client's message; leave it out.")
+        raise ValueError(
+            f"{where}({odd[0]}=...): the server of {where} needs each client's message, but `{odd[0]}` would give it "
+            "only their aggregate; leave it out."
+        )
     if not global_model and not has_personal:
-        raise ValueError(f"{where}(global_model=False): there would be no model to test; give `personal` too.")
+        raise ValueError(
+            f"{where}(global_model=False): without a global model or personal models, there is no model to test. Pass "
+            "a function as `personal` too."
+        )
     if (at_client.memory is not None or not global_model) and "num_clients" not in given:
-        raise ValueError(f"{where}(num_clients=None): clients have a state of their own; give their number.")
+        raise ValueError(
+            f"{where}(num_clients=None): this method keeps a state for each client. Pass num_clients, the number of "
+            "clients in the population."
+        )

@@ -33,7 +33,7 @@ def ditto(work: ClientWork, *, strength: float, num_clients: int, **options) -> 
     `work`, `local.sgd(...)` or `local.full_batch(...)`, trains both models on the same batches. `num_clients` is the
     size of the population. Options are `server` and those of `fedavg`.
     """
-    _validate.at_least_zero("ditto", "strength", strength, "0 trains alone, 0.1 to 1 are usual")
+    _validate.at_least_zero("ditto", "strength", strength, "0.1 to 1 is usual, and with 0 each client trains alone")
     own = remade("ditto", work, optimizer=lambda optimizer: optax.chain(proximal(strength), optimizer))
 
     def start_fn(shared, client):

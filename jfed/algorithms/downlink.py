@@ -68,8 +68,8 @@ def compressed_downlink(
         model = algorithm.init(params)
         if not isinstance(model, FederatedState):
             raise ValueError(
-                f"compressed_downlink(algorithm): its state is a {type(model).__name__}; methods over "
-                "algorithms.federated keep it in a FederatedState, and can be sent as changes. Leave the downlink out."
+                "compressed_downlink(algorithm): it supports only methods built on algorithms.federated, whose state "
+                f"is a FederatedState, but this method's state is a {type(model).__name__}. Leave the downlink out."
             )
         _needs.warn_of_downlink(declaration)
         sender = follow.init(model.params)._replace(known=jax.tree.map(jnp.copy, model.params))

@@ -40,6 +40,6 @@ def fedavgm(
     `learning_rate` is the server's eta, a number or a schedule of the round, and `momentum` is beta, in [0, 1]. Other
     arguments are those of `fedavg`.
     """
-    _optimizer.check_rate("fedavgm", learning_rate, "1.0 is FedAvg's")
+    _optimizer.check_rate("fedavgm", learning_rate, "it is the server's learning rate, and FedAvg uses 1.0")
     _validate.within("fedavgm", "momentum", momentum, 0.0, 1.0, "0.9 is usual")
     return specialised("fedavgm", work, options, server=optax.sgd(learning_rate, momentum=momentum))

@@ -71,9 +71,9 @@ def _warn_if_synchronous(concurrency: int, buffer: int, cohort: int | None, num_
     if buffer == concurrency and concurrency % (cohort or num_clients) == 0:
         messages.warn(
             messages.DoubtfulTraining,
-            f"fedbuff(concurrency={concurrency}, buffer={buffer}): with {cohort or num_clients} clients a round no "
-            "update is ever stale, so this is FedAvg",
-            f"Write fedbuff:concurrency={2 * buffer}",
+            f"fedbuff(concurrency={concurrency}, buffer={buffer}): with {cohort or num_clients} clients in a round, "
+            "the server waits for all running clients and no update is ever stale, so this is FedAvg",
+            f"Write fedbuff:concurrency={2 * buffer} to make it asynchronous",
         )
 
 
@@ -147,7 +147,10 @@ def asynchronous(
     _validate.at_least_one(where, "concurrency", concurrency, "100 is usual")
     _validate.at_least_one(where, "buffer", buffer, "10 is usual")
     if buffer > concurrency:
-        raise ValueError(f"{where}(buffer={buffer}): no more than concurrency={concurrency} can return; lower it.")
+        raise ValueError(
+            f"{where}(buffer={buffer}): no more than concurrency={concurrency} clients train at once, and the buffer "
+            "must not be larger. Lower buffer, or raise concurrency."
+        )
 
     secure = _secure_sum(where, buffer, options)
     if secure is not None:
@@ -210,21 +213,22 @@ def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation |
     protection = protection_of(summed_as)
     if protection.scale is not None:
         raise ValueError(
-            f"{where}: its server adds updates in the order of their arrival, so one client's could meet in a buffer, "
-            "and the noise of a sum would not cover them."
+            f"{where}: the server adds updates in the order of their arrival, so one buffer may contain two updates of "
+            "the same client, which DP noise on the sum does not cover. Use a synchronous method, such as fedavg."
         )
     if not protection.fewest:
         return None
     if _marks.of(options.get("client_map")).nodes is not None:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"{where}(summed_as=...): nodes send their updates without masks, and the server only simulates this sum",
-            "Deploy a synchronous method, such as fedavg",
+            f"{where}(summed_as=...): deployed nodes send their updates without masks, so the server sees each update "
+            "and only simulates the secure sum",
+            "For real secure aggregation, deploy a synchronous method, such as fedavg",
         )
     if protection.fewest > buffer:
         raise ValueError(
-            f"{where}(buffer={buffer}): a secure sum needs {protection.fewest} updates, so every buffer would be "
-            f"discarded. Take fedbuff with buffer={protection.fewest} and a larger concurrency, or give it "
+            f"{where}(buffer={buffer}): the secure sum needs at least {protection.fewest} updates, so every buffer "
+            f"would be discarded. Use fedbuff with buffer={protection.fewest} and a concurrency above that, or give it "
             "secure_sum=none."
         )
     return summed_as

@@ -57,7 +57,7 @@ def feddyn(
     """
     _validate.positive("feddyn", "alpha", alpha, "0.01 is a good start")
     if mean_size is not None:
-        _validate.positive("feddyn", "mean_size", mean_size, "divide the training examples by the clients")
+        _validate.positive("feddyn", "mean_size", mean_size, "it is the mean number of training examples of a client")
     _check_tested_model(tested_model, options)
     keeps_models = tested_model == "all"
 
@@ -113,12 +113,12 @@ def feddyn(
 
 def _check_tested_model(tested_model: str, options: dict[str, Any]) -> None:
     if tested_model not in ("server", "cohort", "all"):
-        raise ValueError(f"feddyn(tested_model={tested_model!r}): there is no such model. Give server, cohort or all.")
+        raise ValueError(f"feddyn(tested_model={tested_model!r}): it must be 'server', 'cohort' or 'all'.")
     bypassed = [name for name in ("summed_as", "uplink", "aggregator") if options.get(name) is not None]
     if tested_model == "all" and bypassed:
         raise ValueError(
-            f"feddyn(tested_model='all', {bypassed[0]}=...): this mean reads the clients' own models, which no noise, "
-            "compression or defence has changed. Give tested_model='cohort'."
+            f"feddyn(tested_model='all', {bypassed[0]}=...): 'all' tests the mean of the clients' own models, which "
+            "bypasses the noise, compression or defence that you set. Give tested_model='cohort'."
         )
 
 

@@ -154,15 +154,18 @@ def _combination(
 ) -> Combination:
     """Checks the options that say how messages are combined, and makes the part that does it."""
     if normalise_by is not None:
-        _validate.positive("federated", "normalise_by", normalise_by, "give the expected sum of weights of a round")
+        _validate.positive(
+            "federated", "normalise_by", normalise_by, "it is the expected sum of the clients' weights in a round"
+        )
     if isinstance(aggregator, str):
         raise ValueError(
-            f"federated(aggregator={aggregator!r}): give one of jfed.aggregate, such as aggregate.median()."
+            f"federated(aggregator={aggregator!r}): it must be an aggregator object, not a name. Pass one from "
+            "jfed.aggregate, such as aggregate.median()."
         )
     if aggregator is not None and (summed_as is not None or normalise_by is not None):
         raise ValueError(
-            "federated(aggregator=...): it sees every client's message, so none are summed; leave out summed_as and "
-            "normalise_by, or the aggregator."
+            "federated(aggregator=...): an aggregator sees every client's message, but summed_as and normalise_by work "
+            "on the sum of messages. Either leave out summed_as and normalise_by, or leave out the aggregator."
         )
     if isinstance(aggregator, Combination):
         return aggregator
@@ -174,7 +177,7 @@ def _combination(
         return Mean(normalise_by)
     if summed_as.normalise_by is not None and normalise_by is not None:
         raise ValueError(
-            f"federated(normalise_by={normalise_by}, summed_as=...): the summation divides by "
-            f"{summed_as.normalise_by:g} already; leave out normalise_by."
+            f"federated(normalise_by={normalise_by}, summed_as=...): summed_as already divides the sum by "
+            f"{summed_as.normalise_by:g}, so leave out normalise_by."
         )
     return encoded.Encoded(summed_as, normalise_by, reaches_nodes)

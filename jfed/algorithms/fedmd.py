@@ -57,7 +57,12 @@ def fedmd(
     """
     public = jnp.asarray(public)
     kind_of = check("fedmd", kinds, kind_of, public, public_size, digest_epochs, digest_batch)
-    _validate.positive("fedmd", "smoothing", smoothing, "1e-20 is close to the absolute value")
+    _validate.positive(
+        "fedmd",
+        "smoothing",
+        smoothing,
+        "0.01 is the default, and 1e-20 gives nearly the L1 distance of the authors' code",
+    )
     if options.get("num_clients") == len(kind_of):  # as a comparison gives it
         del options["num_clients"]
     digest = _optimizer.transform_of("fedmd", "digest", digest)

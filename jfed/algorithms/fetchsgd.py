@@ -67,7 +67,7 @@ def fetchsgd(
     if callable(server_decay):
         server = optax.chain(server, local.scale_by_round(server_decay))
     elif server_decay is not None:
-        _validate.within("fetchsgd", "server_decay", server_decay, 0.0, 1.0, "1 keeps the rate")
+        _validate.within("fetchsgd", "server_decay", server_decay, 0.0, 1.0, "1 means no decay")
         server = optax.chain(server, local.scale_by_round(lambda t: jnp.asarray(server_decay, float) ** t))
     inner = specialised(
         "fetchsgd",
@@ -82,13 +82,13 @@ def fetchsgd(
         numbers = sum(jnp.size(x) for x in jax.tree.leaves(params))
         if rows * columns >= numbers:
             raise ValueError(
-                f"fetchsgd(rows={rows}, columns={columns}): the model's {numbers} numbers are no more than those of "
-                "the sketch; lower columns."
+                f"fetchsgd(rows={rows}, columns={columns}): the sketch has {rows * columns} entries and the model only "
+                f"{numbers} parameters, so nothing is compressed. Lower columns or rows."
             )
         if tree.has_running(params):
             raise ValueError(
-                "fetchsgd: this model keeps running statistics, which a sketch would mix with its weights; take a "
-                "model that normalises by groups or layers."
+                "fetchsgd: this model keeps running statistics (BatchNorm), which the sketch would mix with the "
+                "weights. Use a model with GroupNorm or LayerNorm."
             )
         return inner.init(params)
 

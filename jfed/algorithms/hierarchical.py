@@ -54,7 +54,7 @@ def hierarchical(
     Returns:
       The method. The field `server` of its state is an `Edges`.
     """
-    _validate.at_least_one("hierarchical", "edge_rounds", edge_rounds, "1 is FedAvg")
+    _validate.at_least_one("hierarchical", "edge_rounds", edge_rounds, "1 gives FedAvg")
     edge_of = _edge_of(edges, num_clients)
     count = int(edge_of.max()) + 1
 
@@ -94,15 +94,23 @@ def _edge_of(edges: int | Sequence[int], num_clients: int) -> np.ndarray:
     """The edge of each client, [N]."""
     _validate.at_least_one("hierarchical", "num_clients", num_clients, "it is the number of clients in the population")
     if np.ndim(edges) == 0:
-        _validate.at_least_one("hierarchical", "edges", edges, "give their number, or the edge of each client")
+        _validate.at_least_one(
+            "hierarchical",
+            "edges",
+            edges,
+            "give the number of edge servers, or a list with the edge server of each client",
+        )
         if edges > num_clients:  # type: ignore[operator]
-            raise ValueError(f"hierarchical(edges={edges}): there are only {num_clients} clients; take fewer edges.")
+            raise ValueError(
+                f"hierarchical(edges={edges}): there are only {num_clients} clients, and each edge server needs one. "
+                f"Use at most {num_clients} edges."
+            )
         return (np.arange(num_clients) * edges // num_clients).astype(np.int32)
     edge_of = np.asarray(edges)
     is_list = edge_of.shape == (num_clients,) and np.issubdtype(edge_of.dtype, np.integer)
     if not is_list or not np.array_equal(np.unique(edge_of), np.arange(edge_of.max() + 1)):
         raise ValueError(
-            f"hierarchical(edges={_validate.shown(edges, str)}): give an integer for each of {num_clients} clients, "
-            "which number the edges from 0 without a gap."
+            f"hierarchical(edges={_validate.shown(edges, str)}): the list must give the index of an edge server for "
+            f"each of the {num_clients} clients. Number the edge servers 0, 1, 2 and so on, without skipping an index."
         )
     return edge_of.astype(np.int32)

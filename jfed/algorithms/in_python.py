@@ -46,9 +46,9 @@ _OPTIONS = "client_map", "num_clients", "uplink", "aggregator"
 _OF_FEDERATED = "uplink", "aggregator", *summed.OPTIONS
 _WATCHED = 3  # rounds of a method in which jfed looks for state that is kept elsewhere
 _REFUSED = {
-    "summed_as": "it needs the sum of messages, and this round sees each of them",
-    "normalise_by": "it needs the sum of messages, and this round sees each of them",
-    "server": "this round takes the server's step itself",
+    "summed_as": "it needs the sum of messages, but a round in Python receives each message separately",
+    "normalise_by": "it needs the sum of messages, but a round in Python receives each message separately",
+    "server": "a round in Python takes the server's step itself, so it cannot use a server optimizer",
 }
 
 
@@ -159,11 +159,14 @@ def in_python(
     """
     if not callable(round):
         raise ValueError(
-            f"{name}(round={type(round).__name__}): give the function first, as in in_python(round, work)."
+            f"{name}(round={type(round).__name__}): the first argument must be the function that runs a round. Write "
+            "in_python(round, work)."
         )
     _validate.flags(name, state_dicts=state_dicts)
     if exchanges is not None:
-        _validate.at_least_one(name, "exchanges", exchanges, "it counts those of a client in a round")
+        _validate.at_least_one(
+            name, "exchanges", exchanges, "it is how often a client may train or send a message in one round"
+        )
     functions = {"round": round, "state": state, "memory": memory, "personal": personal, "client": client}
     return with_server(name, functions, work, model, options, test=test, state_dicts=state_dicts, exchanges=exchanges)
 
@@ -251,10 +254,16 @@ def _round(
 ) -> tuple[PythonState, dict]:
     where = method.where
     if not isinstance(before, PythonState):
-        raise ValueError(f"round(state={type(before).__name__}): it must be what method.init(params) made.")
+        raise ValueError(
+            f"round(state={type(before).__name__}): this is not a state of the method; it must be what "
+            "method.init(params) made, or what an earlier round returned."
+        )
     _exchanges.check_not_traced(where, (before, cohort, key, jnp.zeros(())))
     if _processes.count() > 1:
-        raise ValueError(f"{where}: its round is Python, and runs in one process. Give each process runs of its own.")
+        raise ValueError(
+            f"{where}: a round in plain Python cannot be spread over several processes. Run this method in a single "
+            "process, or give each process its own independent runs."
+        )
     key, number, seed = _keys.portable(key), int(before.round), int(before.seed)
     kind = Clients if method.client is None else EagerClients
     clients = kind(method, before.params, before.first, before.at_clients.value, cohort, key, number)
@@ -272,7 +281,8 @@ def _round(
         returned = before.params, state
     if type(returned) is not tuple or len(returned) not in (2, 3):
         raise ValueError(
-            f"{where}(round): it must return a pair (the new model, the new state), or these and a dict of metrics."
+            f"{where}(round): it must return a pair (the new model, the new state), or a triple (the new model, the "
+            "new state, a dict of metrics)."
         )
     of_server = _numbers(where, server._log.means()) | (_numbers(where, returned[2]) if len(returned) == 3 else {})
     _check_after(method, server, has_imported_torch=not had_torch and "torch" in sys.modules)
@@ -296,8 +306,8 @@ def _numbers(where: str, metrics: Any) -> dict[str, np.float32]:
         return {name.strip(): np.float32(getattr(x, "item", lambda x=x: x)()) for name, x in metrics.items()}
     except (AttributeError, TypeError, ValueError, RuntimeError):
         raise ValueError(
-            f"{where}(round): its third result is {_validate.shown(metrics)}. Return a dict with one number for each "
-            "name, such as {'clusters': 3}."
+            f"{where}(round): its third result, the metrics, is {_validate.shown(metrics)}. Return a dict with one "
+            f"number for each name, such as {{'clusters': 3}}."
         ) from None
 
 
@@ -306,11 +316,14 @@ def _check(where: str, functions: dict[str, Any], options: dict[str, Any]) -> No
     for name, function in functions.items():
         if function is not None and not callable(function):
             raise ValueError(
-                f"{where}({name}={_validate.shown(function)}): give a function, as in state=lambda params: {{}}."
+                f"{where}({name}={_validate.shown(function)}): it must be a function. Pass a function that returns the "
+                f"value, as in state=lambda params: {{}}."
             )
     for name in options.keys() - _OPTIONS:
         if name in _REFUSED:
-            raise ValueError(f"{where}({name}=...): {_REFUSED[name]}. Leave it out, or take algorithms.build.")
+            raise ValueError(
+                f"{where}({name}=...): {_REFUSED[name]}. Leave it out, or write the method with algorithms.build."
+            )
         is_for_clients = _validate.takes(PythonServer.train_clients, name)
         fix = "Give it to server.train_clients." if is_for_clients else "Leave it out."
         raise TypeError(f"{where}() got an unexpected keyword argument {name!r}. {fix}")
@@ -323,25 +336,35 @@ def _check_client(
     if functions["client"] is None:
         if test:
             raise ValueError(
-                f"{where}(test=...): it is for a client in Python. Give that as `client`, or leave it out."
+                f"{where}(test=...): it applies only to a client in plain Python, but no `client` was given. Pass such "
+                "a client as `client`, or leave out `test`."
             )
         return
     if work.by_example:
         raise ValueError(
-            f"{where}(work): DP-SGD clips the gradient of each example, which a client in Python does not show. Take "
-            "user-level DP, such as privacy=central:8 or local:8."
+            f"{where}(work): DP-SGD clips the gradient of each example, but jfed cannot see the gradients of a client "
+            "in plain Python. Use user-level DP, such as privacy=central:8 or privacy=local:8."
         )
     if (attack := _marks.of(work.finish).poisons) is not None and attack.needs:
         raise ValueError(
-            f"{where}(work): its attack needs {attack.needs}, and this client is plain Python. Take an attack that "
-            "only changes the data or the update."
+            f"{where}(work): the attack needs {attack.needs}, which a client in plain Python does not provide. Use an "
+            "attack that changes only the data or the update."
         )
     if test and functions["personal"] is not None:
-        raise ValueError(f"{where}(test=..., personal=...): clients test themselves, or jfed does. Leave one out.")
+        raise ValueError(
+            f"{where}(test=..., personal=...): with `test` clients test themselves, and with `personal` jfed tests "
+            "their models. Pass only one of the two."
+        )
     if functions["memory"] is not None:
-        raise ValueError(f"{where}(memory=...): a client in Python has its argument `state` instead. Leave it out.")
+        raise ValueError(
+            f"{where}(memory=...): a client in plain Python does not use `memory`. Leave it out, and keep values "
+            "between rounds in the client's argument `state`."
+        )
     if _marks.of(options.get("client_map")).nodes is not None:
-        raise ValueError(f"{where}(client_map=deploy.over(...)): nodes run compiled clients. Simulate this method.")
+        raise ValueError(
+            f"{where}(client_map=deploy.over(...)): a client in plain Python cannot be deployed, since nodes run only "
+            "compiled clients. Leave out client_map to simulate this method."
+        )
 
 
 def _check_after(method: Method, server: PythonServer, *, has_imported_torch: bool) -> None:
@@ -350,12 +373,14 @@ def _check_after(method: Method, server: PythonServer, *, has_imported_torch: bo
     if method.aggregator.is_robust and server.reports and not (method.has_aggregated or server._was_unanswered):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{method.where}(aggregator=...): its rule takes the place of server.mean, which the round has not called",
-            "Call that, or leave the aggregator out",
+            f"{method.where}(aggregator=...): the aggregator acts only within server.mean, which the round has not "
+            "called, so it has no effect",
+            "Call server.mean(replies) in the round, or leave the aggregator out",
         )
     if has_imported_torch:
         messages.warn(
             messages.DoubtfulTraining,
-            f"{method.where}(round): it has imported PyTorch, whose draws in this round were not fixed by the seed",
-            "Import it at the top of the file",
+            f"{method.where}(round): it imports PyTorch during the round, so PyTorch's random numbers in this round "
+            "were not seeded",
+            "Import torch at the top of the file",
         )

@@ -138,8 +138,8 @@ def _with_statistics(where: str, work: ClientWork) -> tuple[ClientWork, optax.Gr
     def init_fn(params):
         if _optimizer.state_has(base, params, optax.MultiStepsState):
             raise ValueError(
-                f"{where}(work): clients do not change the optimizer's state, so optax.MultiSteps would never step; "
-                "take larger batches."
+                f"{where}(work): clients do not update the optimizer's state in this method, so optax.MultiSteps would "
+                "never take a step. Remove optax.MultiSteps, and use a larger batch size."
             )
         return _Keys(tuple(filter(_keys.is_key, jax.tree.leaves(base.init(params)))))
 

@@ -85,17 +85,17 @@ def _partially_local(
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
             lacks_norms = where == "fedbn" and not jax.tree.leaves(own)
             raise ValueError(
-                f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}. Let it keep "
-                "some parameters local, and leave some shared."
+                f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}. Make it return "
+                "True for the parameters that stay local and False for the shared ones, with at least one of each."
                 + " FedBN needs a model with normalisation layers."
                 * lacks_norms
             )
         if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
             messages.warn(
                 messages.DoubtfulTraining,
-                f"{where}(is_local): {_validate.shown(missed)} belong to layers with running statistics, but have no "
-                "'norm' in their path and are shared",
-                "Give is_local, such as lambda path: 'bn' in path",
+                f"{where}(is_local): {_validate.shown(missed)} belong to BatchNorm layers, but are shared with the "
+                "server, because the default keeps only paths with 'norm' local",
+                "Give is_local a function that selects them, such as lambda path: 'bn' in path",
             )
         return starting_with(own).init(shared)
 
@@ -187,7 +187,9 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
 
     `work` is `local.sgd(...)` of more than `head_epochs` epochs. Other arguments are those of `partially_local`.
     """
-    _validate.at_least_one("fedrep", "head_epochs", head_epochs, "10 is usual, with one more for the rest")
+    _validate.at_least_one(
+        "fedrep", "head_epochs", head_epochs, "10 is usual, with one more epoch for the shared layers"
+    )
 
     def in_turn(optimizer: optax.GradientTransformationExtraArgs) -> optax.GradientTransformationExtraArgs:
         def only(flag: jax.Array, updates: Tree) -> Tree:

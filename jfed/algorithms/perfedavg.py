@@ -90,8 +90,9 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
         if "bfloat16" in half_dtypes(at, w):
             messages.warn(
                 messages.DoubtfulTraining,
-                "perfedavg_hf(work): its loss computes in bfloat16, whose rounding spoils the difference of gradients",
-                "Use perfedavg, or float32",
+                "perfedavg_hf(work): its loss computes in bfloat16, which is too imprecise for the finite difference "
+                "of gradients that approximates the Hessian",
+                "Compute the loss in float32, or use perfedavg",
             )
         with all_digits():
             ahead = at(jax.tree.map(lambda w, v: w + delta * v, w, v))

@@ -59,10 +59,10 @@ def pfedme(
     """
     _validate.positive("pfedme", "strength", strength, "15 is usual")
     _validate.positive("pfedme", "personal_learning_rate", personal_learning_rate, "0.1 is a good start")
-    _validate.positive("pfedme", "beta", beta, "1 is plain averaging")
+    _validate.positive("pfedme", "beta", beta, "1 gives plain averaging")
     _validate.at_least_one("pfedme", "inner_steps", inner_steps, "5 is usual")
     if personal_weight_decay is not None:
-        _validate.at_least_zero("pfedme", "personal_weight_decay", personal_weight_decay, "the authors take 0.001")
+        _validate.at_least_zero("pfedme", "personal_weight_decay", personal_weight_decay, "the authors use 0.001")
 
     @handles_noise
     def gradient_fn(gradient, shared, client, params, batch):

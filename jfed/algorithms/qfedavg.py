@@ -35,8 +35,8 @@ def qfedavg(work: ClientWork, *, q: float, learning_rate: float, **options) -> A
     optimizer, tuned at q = 0. `work` is `local.sgd(...)`; with one full-batch step the method is q-FedSGD, Algorithm 1.
     Options are those of `fedavg` except `normalise_by`.
     """
-    _validate.at_least_zero("qfedavg", "q", q, "0 is FedAvg, 1 is a good start")
-    _validate.positive("qfedavg", "learning_rate", learning_rate, "take the clients' rate")
+    _validate.at_least_zero("qfedavg", "q", q, "1 is a good start, and 0 gives FedAvg")
+    _validate.positive("qfedavg", "learning_rate", learning_rate, "use the learning rate of the clients")
     whole = whole_of("qfedavg", work)
     lipschitz = 1.0 / learning_rate
 

@@ -47,20 +47,24 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
         n = population.size.shape[0]
         if cohort_size > n:
             raise ValueError(
-                f"available(cohort_size={cohort_size}): the population has {n} clients; ask for at most {n}."
+                f"available(cohort_size={cohort_size}): the population has {n} clients. Use a cohort_size of at most "
+                f"{n}."
             )
         choice_key, condition_key = jax.random.split(key)
         ready = is_available(condition_key, jnp.arange(n, dtype=jnp.int32), t)
         if jnp.shape(ready) != (n,) or ready.dtype != bool:
             raise ValueError(
-                f"available(is_available): returned {jnp.shape(ready)} for {n} clients; return a bool for each."
+                f"available(is_available): it returned an array of shape {jnp.shape(ready)} for {n} clients. Return a "
+                f"boolean array of shape ({n},), with one entry for each client."
             )
         ready &= population.size > 0
         # The lowest draws are a uniform choice.
         lowest, ids = jax.lax.top_k(jnp.where(ready, -jax.random.uniform(choice_key, (n,)), -2.0), cohort_size)
         cohort = make_cohort(population, jnp.where(lowest > -2.0, ids, n), steps=steps)
-        why = "available(...): a client without examples leaves its place to another"
-        drawn = Drawn(why, "wrap sampling.poisson in availability.dropout", by_sampler=True)
+        why = "available(...): when one client has no examples, another is sampled in its place"
+        drawn = Drawn(
+            why, "use availability.dropout(sampling.poisson(...), rate) as the sampler instead", by_sampler=True
+        )
         return cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
 
     return sample
@@ -75,7 +79,7 @@ def bernoulli(probability: Any) -> Condition:
     >>> print(bernoulli([0.0, 1.0])(jax.random.key(0), jnp.arange(2), 0))
     [False  True]
     """
-    check_each("bernoulli", "probability", probability, "1 is always", low=0, high=1)
+    check_each("bernoulli", "probability", probability, "1 means that a client is always available", low=0, high=1)
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
         return _uniform(key, ids) < _of_each("bernoulli", "probability", probability, ids)
@@ -98,7 +102,14 @@ def periodic(period: int, share: Any, *, phase: Any = None) -> Condition:
     [ True False]
     """
     hour = _hour("periodic", period, phase)
-    check_each("periodic", "share", share, "0.3 is a night", low=0, high=1)
+    check_each(
+        "periodic",
+        "share",
+        share,
+        "it is the fraction of the period in which a client is available, such as 0.3",
+        low=0,
+        high=1,
+    )
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
         # 0.6 of 25 hours are 15, though a float32 product is more.
@@ -121,8 +132,17 @@ def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition
     [ True False]
     """
     hour = _hour("diurnal", period, phase)
-    check_each("diurnal", "low", low, "0 is never at night", low=0, high=1)
-    check_each("diurnal", "high", high, "1 is always at noon", low=0, high=1)
+    check_each(
+        "diurnal", "low", low, "it is the probability of being available at the worst time of the period", low=0, high=1
+    )
+    check_each(
+        "diurnal",
+        "high",
+        high,
+        "it is the probability of being available at the best time of the period",
+        low=0,
+        high=1,
+    )
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
         angle = 2 * np.pi / period * hour(ids, t)
@@ -136,7 +156,9 @@ def diurnal(period: int, *, low: Any, high: Any, phase: Any = None) -> Condition
 def all_of(*conditions: Condition) -> Condition:
     """Clients are available if all conditions hold, drawn independently: charging, and on WiFi."""
     if not conditions:
-        raise ValueError("all_of(): there is no condition; give at least one.")
+        raise ValueError(
+            "all_of(): it got no arguments; give at least one condition, such as availability.bernoulli(0.5)."
+        )
 
     def condition(key: jax.Array, ids: jax.Array, t: jax.Array) -> jax.Array:
         holds = [one(jax.random.fold_in(key, i), ids, t) for i, one in enumerate(conditions)]
@@ -151,7 +173,9 @@ def _uniform(key: jax.Array, ids: jax.Array) -> jax.Array:
 
 def _hour(where: str, period: int, phase: Any) -> Callable[[jax.Array, jax.Array], jax.Array]:
     """`(ids, t) -> [K]` float32 in [0, period), the rounds since each client's day began."""
-    _validate.at_least_one(where, "period", period, "24 is a day of rounds of an hour")
+    _validate.at_least_one(
+        where, "period", period, "it is counted in rounds, such as 24 for a day with one round per hour"
+    )
     if phase is not None:
         check_each(where, "phase", phase, "leave it out to spread clients over the period", low=0, whole=True)
 
@@ -169,7 +193,8 @@ def _of_each(where: str, name: str, value: Any, ids: jax.Array) -> jax.Array:
     """The values of clients; a `ValueError` if there are more clients than values."""
     if np.ndim(value) and np.shape(value)[0] < ids.shape[0]:
         raise ValueError(
-            f"{where}({name} of shape {np.shape(value)}): there are {ids.shape[0]} clients; give one number for each."
+            f"{where}({name} of shape {np.shape(value)}): there are {ids.shape[0]} clients. Give one number for each "
+            "client, or a single number for all."
         )
     return of_client(value, ids)
 
@@ -198,7 +223,9 @@ def check_each(
     if np.isfinite(high):
         bound = f"in [{low:g}, {high:g}]"
     shown = value if array.ndim == 0 else f"{array.dtype}{list(array.shape)}"
-    raise ValueError(f"{where}({name}={shown}): {name} must be a {kind} {bound}, or one for each client [N]; {cure}.")
+    raise ValueError(
+        f"{where}({name}={shown}): {name} must be a {kind} {bound}, or one for each client in an array; {cure}."
+    )
 
 
 def of_client(value: Any, ids: jax.Array) -> jax.Array:

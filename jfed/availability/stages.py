@@ -40,13 +40,13 @@ class Stages:
 
     def __post_init__(self) -> None:
         for length in self.rounds or [0]:
-            _validate.at_least_one("Stages", "rounds", length, "give the rounds of each stage")
+            _validate.at_least_one("Stages", "rounds", length, "give a list with the number of rounds of each stage")
         listed = [label for task in self.classes for label in task]
         are_distinct = all(map(_validate.is_whole, listed)) and len(set(listed)) == len(listed)
         if self.classes and (len(self.classes) != len(self.rounds) or not are_distinct):
             raise ValueError(
-                f"Stages(classes={_validate.shown(self.classes)}): give each of the {len(self.rounds)} stages a list "
-                "of class numbers, and each class to one stage."
+                f"Stages(classes={_validate.shown(self.classes)}): it must have one list of class indices for each of "
+                f"the {len(self.rounds)} stages. Assign each class to one stage only."
             )
 
     @property
@@ -63,7 +63,10 @@ class Stages:
         first = np.full(num_classes, _NEVER if self.classes else 0, np.int32)
         for number, task in enumerate(self.classes):
             if max(task) >= num_classes:
-                raise ValueError(f"Stages: the model has {num_classes} logits. Give it one for class {max(task)} too.")
+                raise ValueError(
+                    f"Stages: the stages include class {max(task)}, but the model has only {num_classes} logits. Use a "
+                    f"model with at least {max(task) + 1} outputs."
+                )
             first[list(task)] = number
         return jnp.asarray(first) <= stage
 
@@ -85,7 +88,10 @@ class Stages:
         if self.leaving:
             return population._replace(size=jnp.where(self.is_leaving(jnp.arange(len(size))) & (stage > 1), 0, size))
         if not isinstance(population.examples, Mapping) or "stage" not in population.examples:
-            raise ValueError("Stages.view: the examples have no leaf 'stage'. Join the stages with data.in_stages.")
+            raise ValueError(
+                "Stages.view: the examples have no entry 'stage' that says which stage each belongs to. Build the "
+                "population with data.in_stages."
+            )
 
         def count(chosen: jax.Array) -> jax.Array:
             before = jnp.cumulative_sum(chosen.astype(size.dtype), dtype=size.dtype, include_initial=True)

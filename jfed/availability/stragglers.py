@@ -75,7 +75,14 @@ def drop(sampler: Sampler, fraction: float) -> Sampler:
     >>> print(jnp.sum(jax.jit(drop(full, 0.9))(population, jax.random.key(0), 0).weight))
     1.0
     """
-    _validate.within("drop", "fraction", fraction, 0.0, 1.0, "FedProx's paper has 0, 0.5 and 0.9")
+    _validate.within(
+        "drop",
+        "fraction",
+        fraction,
+        0.0,
+        1.0,
+        "it is the fraction of stragglers, which is 0, 0.5 or 0.9 in the FedProx paper",
+    )
 
     def change(key: jax.Array, cohort: Cohort) -> Cohort:
         cohort, late, _ = _stragglers("drop", key, cohort, fraction)
@@ -103,7 +110,14 @@ def partial_work(sampler: Sampler, fraction: float, epochs: int) -> Sampler:
     >>> bool(jnp.all((cohort.steps >= 1) & (cohort.steps <= 20) & (cohort.weight == 1)))
     True
     """
-    _validate.within("partial_work", "fraction", fraction, 0.0, 1.0, "FedProx's paper has 0, 0.5 and 0.9")
+    _validate.within(
+        "partial_work",
+        "fraction",
+        fraction,
+        0.0,
+        1.0,
+        "it is the fraction of stragglers, which is 0, 0.5 or 0.9 in the FedProx paper",
+    )
     _validate.at_least_one(
         "partial_work", "epochs", epochs, "it is the number of epochs of a client that finishes in time"
     )
@@ -139,8 +153,9 @@ def distributed_steps(sampler: Sampler, draw: Callable[[jax.Array, Cohort], jax.
         share = draw(key, cohort)
         if jnp.shape(share) != cohort.ids.shape:
             raise ValueError(
-                f"distributed_steps(draw): returned shape {jnp.shape(share)} for a cohort of {cohort.ids.shape[0]}; "
-                "return one share a client, as per_client does."
+                f"distributed_steps(draw): it returned shape {jnp.shape(share)} for a cohort of {cohort.ids.shape[0]} "
+                "clients. Return one number for each client, the fraction of its steps that it completes, as "
+                "availability.per_client does."
             )
         steps = jnp.maximum(jnp.round(jnp.clip(share, 0.0, 1.0) * cohort.steps).astype(jnp.int32), 1)
         fewer = cohort._replace(steps=jnp.where(cohort.steps > 0, steps, 0))
@@ -195,8 +210,8 @@ def _stragglers(where: str, key: jax.Array, cohort: Cohort, fraction: float) -> 
     staying = jnp.asarray(xp.round(xp.arange(cohort.ids.size + 1) * (1 - fraction)), jnp.int32)[count]
     late = here & (jnp.cumsum(first) <= count - staying)
     if not (_validate.is_concrete(fraction) and fraction in (0, 1)):
-        why = f"{where}(...): the number of clients decides which of them are late"
-        drawn = Drawn(why, "take availability.dropout or distributed_steps", by_sampler=True)
+        why = f"{where}(...): whether a client straggles depends on how many other clients take part"
+        drawn = Drawn(why, "use availability.dropout or availability.distributed_steps instead", by_sampler=True)
         cohort = cohort._replace(drawn=_sizes.kept(drawn, cohort.drawn))
     return cohort, jnp.zeros_like(late).at[order].set(late), work_key
 
@@ -222,7 +237,7 @@ def per_step(seconds: Any) -> Duration:
 @_origins.recorded
 def exponential(mean: Any) -> Duration:
     """An exponentially distributed duration, whatever the client's work."""
-    check_each("exponential", "mean", mean, "1 makes it the unit of time", low=0, exclude_low=True)
+    check_each("exponential", "mean", mean, "it is the mean duration, such as 1", low=0, exclude_low=True)
     return _scaled(mean, per_client(lambda key: jax.random.exponential(key, dtype=jnp.float32)))
 
 
@@ -232,15 +247,15 @@ def half_normal(scale: Any) -> Duration:
 
     Its mean is `sqrt(2 / pi) * scale`.
     """
-    check_each("half_normal", "scale", scale, "1 makes it the unit of time", low=0, exclude_low=True)
+    check_each("half_normal", "scale", scale, "it scales the durations, and 1 is a good start", low=0, exclude_low=True)
     return _scaled(scale, per_client(lambda key: jnp.abs(jax.random.normal(key, dtype=jnp.float32))))
 
 
 @_origins.recorded
 def lognormal(median: Any, sigma: float) -> Duration:
     """A log-normal duration, `median * exp(N(0, sigma^2))`, whatever the client's work: a few clients are very slow."""
-    check_each("lognormal", "median", median, "1 makes it the unit of time", low=0, exclude_low=True)
-    _validate.at_least_zero("lognormal", "sigma", sigma, "1 is heavy-tailed")
+    check_each("lognormal", "median", median, "it is the median duration, such as 1", low=0, exclude_low=True)
+    _validate.at_least_zero("lognormal", "sigma", sigma, "1 gives heavy-tailed durations")
     return _scaled(median, per_client(lambda key: jnp.exp(sigma * jax.random.normal(key, dtype=jnp.float32))))
 
 
@@ -251,7 +266,9 @@ def in_turn(*durations: Duration) -> Duration:
     >>> slow_line = in_turn(per_step(0.01), lognormal(2.0, sigma=0.5))
     """
     if not durations:
-        raise ValueError("in_turn(): there is no duration; give at least one.")
+        raise ValueError(
+            "in_turn(): it got no arguments; give at least one duration, such as availability.exponential(1.0)."
+        )
 
     def duration(key: jax.Array, cohort: Cohort) -> jax.Array:
         return sum(one(jax.random.fold_in(key, i), cohort) for i, one in enumerate(durations))
@@ -292,7 +309,10 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
         state, metrics = algorithm.round(state, cohort, key)
         _validate.no_auction("timed", metrics)
         if "seconds" in metrics:
-            raise ValueError("timed(algorithm): its metrics tell seconds already; give the duration to the method.")
+            raise ValueError(
+                "timed(algorithm): the method already simulates time, and reports the metric 'seconds'. Remove "
+                "`timed`, and pass the duration to the method itself, as in fedbuff(..., duration=...)."
+            )
         steps = declaration.gradient_steps(cohort, key)
         if "gradients_of_each" not in metrics:
             _undeclared.warn_of_time("timed", algorithm)

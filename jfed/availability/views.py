@@ -56,8 +56,17 @@ def growing(first: Any, per_round: Any) -> View:
     >>> print(growing(0, 0.5)(Population((), jnp.array([0]), jnp.array([9])), 5).size)
     [2]
     """
-    check_each("growing", "first", first, "1 lets all clients train from the start", low=0, whole=True)
-    check_each("growing", "per_round", per_round, "0 is a population that does not grow", low=0)
+    check_each(
+        "growing",
+        "first",
+        first,
+        "it is the number of examples that a client has in the first round",
+        low=0,
+        whole=True,
+    )
+    check_each(
+        "growing", "per_round", per_round, "it is the number of examples that a client gains in each round", low=0
+    )
 
     def view(population: Population, t: jax.Array) -> Population:
         old = jnp.minimum(population.size, _of_all("growing", "first", first, population))
@@ -78,8 +87,12 @@ def sliding(window: Any, per_round: Any) -> View:
     >>> print(seen.start, seen.size)
     [3 9] [4 3]
     """
-    check_each("sliding", "window", window, "a tenth of a client's rows makes ten different ones", low=1, whole=True)
-    check_each("sliding", "per_round", per_round, "0 is a window that does not move", low=0)
+    check_each(
+        "sliding", "window", window, "it is the number of examples that a client has at a time", low=1, whole=True
+    )
+    check_each(
+        "sliding", "per_round", per_round, "it is the number of examples by which the window moves in each round", low=0
+    )
 
     def view(population: Population, t: jax.Array) -> Population:
         seen = jnp.minimum(population.size, _of_all("sliding", "window", window, population))
@@ -99,7 +112,9 @@ def arriving(joined: Any) -> View:
     >>> print(arriving([0, 5])(Population((), jnp.array([0, 9]), jnp.array([9, 3])), 4).size)
     [9 0]
     """
-    check_each("arriving", "joined", joined, "0 is there from the start", low=0, whole=True)
+    check_each(
+        "arriving", "joined", joined, "it is the round in which a client joins, counted from 0", low=0, whole=True
+    )
 
     def view(population: Population, t: jax.Array) -> Population:
         present = t >= _of_all("arriving", "joined", joined, population)
@@ -112,8 +127,8 @@ def _of_all(where: str, name: str, value: Any, population: Population, dtype: An
     """An argument of a view as an array, [] or [N]."""
     if np.shape(value) not in ((), population.size.shape):
         raise ValueError(
-            f"{where}({name} of shape {np.shape(value)}): the population has {len(population.size)} clients; give one "
-            "number for all, or one for each."
+            f"{where}({name} of shape {np.shape(value)}): the population has {len(population.size)} clients. Give one "
+            "number for each client, or a single number for all."
         )
     return jnp.asarray(value, dtype)
 

@@ -120,8 +120,8 @@ def _meshes_of(arrays: Tree) -> list[jax.sharding.AbstractMesh]:
 @functools.cache
 def _say_how_to_leave_the_cpu() -> None:
     messages.note(
-        "The model or the data lie on virtual CPU devices, so these train the clients. For the accelerator, give "
-        "copies from jax.device_get"
+        "The model or the data are on virtual CPU devices, so clients train on the CPU. To train on the accelerator, "
+        "pass copies made with jax.device_get."
     )
 
 
@@ -129,10 +129,13 @@ def _say_how_to_leave_the_cpu() -> None:
 def _say_how_to_use(devices: int) -> None:
     if jax.process_index() == 0:
         all_devices = 'client_map=jfed.clients.sharded(jfed.mesh.make(), jfed.clients.lanes("auto"))'
-        messages.note(f"Clients train on 1 of {devices} accelerators. To use all, give {all_devices}")
+        messages.note(f"Clients train on 1 of {devices} accelerators. To use all of them, pass {all_devices}")
 
 
 @functools.cache
 def _say(words: str, choice: str) -> None:
     if jax.process_index() == 0:
-        messages.note(f"{words}, which suits this model and machine (client_map={choice}).")
+        messages.note(
+            f"{words}, which suits this model and machine. This affects only speed and memory; to make the same choice "
+            f"yourself, pass client_map={choice}."
+        )

@@ -45,7 +45,9 @@ def lanes(width: int | Literal["auto"]) -> ClientMap:
     `jfed.clients.explain` measures what each width costs.
     """
     if width != "auto":
-        _validate.at_least_one("lanes", "width", width, "a good start is 16, and 'auto' goes by the model")
+        _validate.at_least_one(
+            "lanes", "width", width, "a good start is 16, or pass 'auto' to choose a width that suits the model"
+        )
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
         if retypes:
@@ -272,7 +274,9 @@ def vectorised(*, max_steps: int | None = None) -> ClientMap:
     bound: if a client has more steps, the loop runs again.
     """
     if max_steps is not None:
-        _validate.at_least_one("vectorised", "max_steps", max_steps, "leave it out to run every client to its end")
+        _validate.at_least_one(
+            "vectorised", "max_steps", max_steps, "leave it out to let every client take all its steps"
+        )
 
     def map_fn(work: ClientWork, shared: Tree, clients: Cohort, retypes: bool = True) -> tuple[Tree, Tree]:
         if retypes:

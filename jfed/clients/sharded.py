@@ -86,8 +86,9 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
         rows = [leaf.shape[0] for leaf in jax.tree.leaves(shared.examples)]
         if slots % n or any(count % n for count in rows):
             raise ValueError(
-                f"preassigned(mesh of {n} devices): a cohort of {slots} slots, of {rows} rows, was not assigned to "
-                "them; use run.stream(..., mesh=mesh), or clients.sharded for a cohort that is on the device."
+                f"preassigned(mesh of {n} devices): a cohort of {slots} clients with {rows} rows of examples was not "
+                "assigned to the devices in advance. Run the method with run.stream(..., mesh=mesh), or use "
+                "clients.sharded if the data are already on the device."
             )
 
         def of_this_device(work: ClientWork, shared: Tree, clients: Cohort) -> tuple[Tree, Tree]:
@@ -124,8 +125,8 @@ def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Client
         slots = clients.ids.shape[0]
         if slots % n:
             raise ValueError(
-                f"stationary(mesh of {n} devices): a cohort of {slots} slots is no multiple of them; add empty slots, "
-                "or take clients.sharded."
+                f"stationary(mesh of {n} devices): a cohort of {slots} clients cannot be divided evenly among the "
+                f"devices. Use a cohort size that is a multiple of {n}, or use clients.sharded."
             )
         return _in_blocks(inner, mesh, axis)(work, shared, clients)
 

@@ -56,7 +56,8 @@ def most_uncertain(uncertainties: Any, population: Population, count: int) -> np
     uncertainties = np.asarray(uncertainties)
     if (missing := np.isnan(uncertainties)).any():
         raise ValueError(
-            f"most_uncertain(uncertainties): that of row {np.argmax(missing)} is NaN; take a model with finite logits."
+            f"most_uncertain(uncertainties): the uncertainty of row {np.argmax(missing)} is NaN, so the rows cannot be "
+            "ranked. Compute the uncertainties from a model whose logits are finite."
         )
     chosen = np.zeros(uncertainties.shape, bool)
     for start, size in zip(np.asarray(population.start), np.asarray(population.size), strict=True):

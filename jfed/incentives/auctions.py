@@ -44,7 +44,7 @@ def proportional_share(budget: float) -> Auction:
     >>> print(bought.chosen, bought.payments.round(2))
     [ True  True  True False] [3.33 3.33 3.33 0.  ]
     """
-    _validate.positive("proportional_share", "budget", budget, "it bounds the sum of payments")
+    _validate.positive("proportional_share", "budget", budget, "it is the limit on the sum of payments")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
         bidding = jnp.isfinite(bids) & (bids <= budget) & (values > 0)
@@ -63,7 +63,7 @@ def proportional_share(budget: float) -> Auction:
 @_origins.recorded
 def vcg(count: int) -> Auction:
     """Buys from the clients with the highest value minus bid, if above 0; payments are in units of the value."""
-    _validate.at_least_one("vcg", "count", count, "it is the number of clients to buy from")
+    _validate.at_least_one("vcg", "count", count, "it is the number of clients that win the auction")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
         chosen, best_loser = _first(bids, values, count)
@@ -75,7 +75,7 @@ def vcg(count: int) -> Auction:
 @_origins.recorded
 def highest_scores(count: int) -> Auction:
     """Buys from the same clients as `vcg`, and pays what they ask for."""
-    _validate.at_least_one("highest_scores", "count", count, "it is the number of clients to buy from")
+    _validate.at_least_one("highest_scores", "count", count, "it is the number of clients that win the auction")
 
     def auction(bids: jax.Array, values: jax.Array) -> Bought:
         chosen, _ = _first(bids, values, count)
@@ -98,13 +98,14 @@ def contracts(types: Sequence[float], efforts: Sequence[float]) -> np.ndarray:
     theta, effort = np.asarray(types, float), np.asarray(efforts, float)
     if theta.ndim != 1 or theta.shape != effort.shape or not (np.all(theta > 0) and np.all(np.diff(theta) > 0)):
         raise ValueError(
-            f"contracts(types={_validate.shown(types, str)}): give rising numbers above 0, one for each effort."
+            f"contracts(types={_validate.shown(types, str)}): the types must be above 0 and strictly increasing. Give "
+            "such a list, with the same length as `efforts`."
         )
     steps = np.diff(effort, prepend=0.0)
     if not np.all(steps >= 0):
         raise ValueError(
-            f"contracts(efforts={_validate.shown(efforts, str)}): a higher type must not do less; "
-            "give efforts that do not fall."
+            f"contracts(efforts={_validate.shown(efforts, str)}): a higher type must not have a lower effort. Give "
+            "efforts of at least 0 that never decrease along the list."
         )
     return np.cumsum(steps / theta)
 
@@ -173,7 +174,8 @@ def _market(where: str, auction: Auction, bids: Numbers, values: Numbers | None,
     for name, value in {"bids": bids, "values": values}.items():
         if value is not None and not callable(value) and np.ndim(value) != 1:
             raise ValueError(
-                f"{where}({name} of shape {np.shape(value)}): give one for each client, [N], or a function."
+                f"{where}({name} of shape {np.shape(value)}): it must be a vector or a function. Give a vector of "
+                f"{name} with one for each client of the population."
             )
     why = "auction: the bid of one client decides who else takes part"
     drawn = Drawn(why, "leave out the auction", by_sampler=by_sampler)

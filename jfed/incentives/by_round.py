@@ -69,11 +69,15 @@ def shapley_by_round(
     Returns:
       An aggregator whose state is a `Credits`.
     """
-    _validate.at_least_one("shapley_by_round", "num_clients", num_clients, "it is that of the population")
+    _validate.at_least_one(
+        "shapley_by_round", "num_clients", num_clients, "it is the number of clients in the population"
+    )
     if permutations is not None:
-        _validate.at_least_one("shapley_by_round", "permutations", permutations, "leave it out for exact values")
+        _validate.at_least_one(
+            "shapley_by_round", "permutations", permutations, "leave it out to compute exact Shapley values"
+        )
     for name, number in {"skip": skip, "truncate": truncate, "tolerance": tolerance}.items():
-        _validate.at_least_zero("shapley_by_round", name, number, "0 is exact")
+        _validate.at_least_zero("shapley_by_round", name, number, "0 turns this approximation off")
 
     def update_fn(
         stack: Tree,
@@ -89,8 +93,8 @@ def shapley_by_round(
         shapes = {path: jnp.shape(w) for path, w in jax.tree.leaves_with_path(params)}
         if any(shapes.get(path) != m.shape[1:] for path, m in jax.tree.leaves_with_path(stack)):
             raise ValueError(
-                "shapley_by_round(...): the messages of this method are not updates of its model; take fedavg or "
-                "fedprox, or value clients by value_by_training."
+                "shapley_by_round(...): it needs messages that are updates of the model, but this method sends "
+                "something else. Use fedavg or fedprox, or value the clients with incentives.value_by_training."
             )
 
         def worth(mask: jax.Array) -> jax.Array:
@@ -105,8 +109,8 @@ def shapley_by_round(
         all_clients = jnp.ones(size, bool)
         if permutations is None and size > _EXACT:
             raise ValueError(
-                f"shapley_by_round(permutations=None): a round has {size} clients, and 2^{size} coalitions; give "
-                "permutations=500."
+                f"shapley_by_round(permutations=None): a round has {size} clients, and exact values would need "
+                f"2^{size} coalitions, which is too many. To estimate the values by sampling, give permutations=500."
             )
 
         def credited() -> tuple[jax.Array, jax.Array]:

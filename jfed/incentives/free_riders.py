@@ -44,9 +44,12 @@ def free_riding(
     Returns:
       An optax transform to pass as a method's `aggregator`.
     """
-    _validate.at_least_zero("free_riding", "noise", noise, "0.001 is the paper's")
+    _validate.at_least_zero("free_riding", "noise", noise, "the paper uses 0.001")
     if sends not in ("last", "random") or (sends == "random" and not noise):
-        raise ValueError(f'free_riding(sends={sends!r}, noise={noise}): take "last", or "random" with noise above 0.')
+        raise ValueError(
+            f'free_riding(sends={sends!r}, noise={noise}): sends must be "last" or "random", and "random" needs noise '
+            'above 0. Use sends="last", or sends="random" with noise=0.001.'
+        )
     inner = optax.with_extra_args_support(aggregator)
 
     def update_fn(
@@ -96,10 +99,12 @@ def without_free_riders(
     Returns:
       An aggregator. `state.aggregator.times` counts how often each client was left out.
     """
-    _validate.at_least_one("without_free_riders", "num_clients", num_clients, "it is that of the population")
-    _validate.within("without_free_riders", "alike", alike, 0.0, 1.0, "0.8 is a start")
+    _validate.at_least_one(
+        "without_free_riders", "num_clients", num_clients, "it is the number of clients in the population"
+    )
+    _validate.within("without_free_riders", "alike", alike, 0.0, 1.0, "0.8 is a good start")
     if not factor > 1:
-        raise ValueError(f"without_free_riders(factor={factor}): it must be above 1; 5 is a start.")
+        raise ValueError(f"without_free_riders(factor={factor}): it must be above 1. A good start is 5.")
     inner = optax.with_extra_args_support(aggregator)
 
     def update_fn(

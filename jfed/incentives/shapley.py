@@ -34,9 +34,12 @@ def coalitions(num_clients: int) -> np.ndarray:
     >>> coalitions(2).tolist()
     [[False, False], [True, False], [False, True], [True, True]]
     """
-    _validate.at_least_one("coalitions", "num_clients", num_clients, "a coalition needs clients")
+    _validate.at_least_one("coalitions", "num_clients", num_clients, "it is the number of clients to be valued")
     if num_clients > MOST:
-        raise ValueError(f"coalitions(num_clients={num_clients}): that is 2^{num_clients}; use `sampled_shapley`.")
+        raise ValueError(
+            f"coalitions(num_clients={num_clients}): 2^{num_clients} coalitions are too many to list; the limit is "
+            f"{MOST} clients. Estimate the values with `sampled_shapley` instead."
+        )
     return (np.arange(2**num_clients)[:, None] >> np.arange(num_clients)) % 2 == 1
 
 
@@ -74,7 +77,10 @@ def _listed(where: str, values: Any) -> tuple[np.ndarray, int]:
     values = np.asarray(values, float)
     n = values.size.bit_length() - 1
     if values.ndim != 1 or values.size != 2**n or n < 1:
-        raise ValueError(f"{where}(values of shape {values.shape}): give one for each row of coalitions(n), 2^n.")
+        raise ValueError(
+            f"{where}(values of shape {values.shape}): it must be a vector of 2^n values for n clients. Give one value "
+            "for each row of coalitions(n)."
+        )
     return values, n
 
 
@@ -103,14 +109,17 @@ def value_by_training(
       A function `f` from masks [M, n] bool to the values of these coalitions, [M]. Pass it to `sampled_shapley`, or
       compute exact Shapley values by `shapley(f(coalitions(n)))`.
     """
-    _validate.at_least_one("value_by_training", "num_clients", num_clients, "it is that of the population")
-    _validate.at_least_one("value_by_training", "at_once", at_once, "16 is a start")
+    _validate.at_least_one(
+        "value_by_training", "num_clients", num_clients, "it is the number of clients in the population"
+    )
+    _validate.at_least_one("value_by_training", "at_once", at_once, "16 is a good start")
 
     def one(mask: jax.Array) -> jax.Array:
         def members(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
             if (found := population.size.shape[0]) != num_clients:
                 raise ValueError(
-                    f"value_by_training(num_clients={num_clients}): the population has {found}; give that."
+                    f"value_by_training(num_clients={num_clients}): the population has {found} clients. Pass "
+                    f"num_clients={found}."
                 )
             cohort = sampler(population, key, t)
             inside = jnp.take(mask, cohort.ids, mode="fill", fill_value=False)
@@ -124,7 +133,9 @@ def value_by_training(
         masks = np.asarray(masks, bool)
         if masks.ndim != 2 or masks.shape[1] != num_clients:
             raise ValueError(
-                f"value_by_training(num_clients={num_clients}): masks of shape {masks.shape}; give [M, {num_clients}]."
+                f"value_by_training(num_clients={num_clients}): the masks of the coalitions have the shape "
+                f"{masks.shape}. Pass a boolean array of shape [coalitions, {num_clients}], with one column for each "
+                "client."
             )
         filled = np.concatenate([masks, np.zeros((-len(masks) % at_once, num_clients), bool)])
         found = [np.asarray(program(filled[i : i + at_once]), float) for i in range(0, len(filled), at_once)]
@@ -161,8 +172,8 @@ def sampled_shapley(value: Value, num_clients: int, *, trainings: int, seed: int
     n = num_clients
     if n < 2 or trainings < 2 * n + 2:
         raise ValueError(
-            f"sampled_shapley(num_clients={n}, trainings={trainings}): give two clients or more, and at least 2 n + 2 "
-            f"= {2 * n + 2} trainings."
+            f"sampled_shapley(num_clients={n}, trainings={trainings}): it needs at least two clients, and at least 2 n "
+            f"+ 2 trainings for n clients, here {2 * n + 2}. Raise the argument that is too low."
         )
     rng = np.random.default_rng(seed)
     masks = _chosen(n, trainings, rng)

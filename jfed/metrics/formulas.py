@@ -185,4 +185,7 @@ def r2(found: Predictions) -> float:
 
 def _check_one_label(name: str, found: Predictions, other: str) -> None:
     if found.layout.several:
-        raise ValueError(f"metrics: {name} needs one class for each example, and these have several. Choose {other}.")
+        raise ValueError(
+            f"metrics: {name} needs one class for each example, but these examples have several labels each. Use the "
+            f"metric {other} instead."
+        )

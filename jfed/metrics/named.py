@@ -76,7 +76,10 @@ def of(function: Callable, *, reads: Reads | None = None, order: Callable | None
     if reads not in (None, *get_args(Reads)):
         raise ValueError(f"metrics.of(reads={reads!r}): choose among {', '.join(get_args(Reads))}.")
     if order not in (None, min, max):
-        raise ValueError(f"metrics.of(order={order!r}): give min if less is better, or max if more is.")
+        raise ValueError(
+            f"metrics.of(order={order!r}): it must be the built-in function min or max. Pass order=min if lower values "
+            "are better, or order=max if higher values are."
+        )
     name, asked = _name_of(function), reads or _asked_by(function)
 
     def value_of(found: Predictions) -> float:
@@ -85,11 +88,15 @@ def of(function: Callable, *, reads: Reads | None = None, order: Callable | None
             value = function(*_arrays(found, given), **arguments)
         except ValueError as error:
             raise ValueError(
-                f"The metric {name} fails on the labels and the {given}: {str(error).rstrip('.')}. Give it other "
-                f"inputs or arguments, as in metrics.of({name}, reads='probabilities', average='macro')."
+                f"The metric {name} failed when called with the labels and the {given}: {str(error).rstrip('.')}. "
+                f"Choose its input with `reads` and pass the arguments that it needs, as in metrics.of({name}, "
+                "reads='probabilities', average='macro')."
             ) from error
         if np.size(value) != 1:
-            raise ValueError(f"The metric {name} returns the shape {np.shape(value)}. Let it return one number.")
+            raise ValueError(
+                f"The metric {name} returns an array of shape {np.shape(value)}. Make it return a single number, such "
+                "as the mean."
+            )
         return float(np.reshape(value, ()))
 
     value_of.__name__ = name
@@ -104,7 +111,10 @@ def by_name(given: Any) -> dict[str, Metric]:
     listed = [_metric(one) for one in (given if type(given) in (list, tuple) else [given])]
     found = {metric.function.__name__: metric for metric in listed}
     if len(found) < len(set(listed)):
-        raise ValueError("metrics: two functions have the same name. Give a dict with a name for each.")
+        raise ValueError(
+            "metrics: two functions have the same name. Pass a dict that gives each a different name, such as "
+            "{'first': f, 'second': g}."
+        )
     return found
 
 

@@ -30,13 +30,14 @@ def layout_of(labels: tuple[int, ...], outputs: tuple[int, ...]) -> Layout:
         return Layout(outputs[-1], several=False)
     if labels not in (outputs, (*outputs, 1)):
         raise ValueError(
-            f"metrics: labels of shape {labels} do not fit outputs of shape {outputs}. Give logits with the classes "
-            "last, or one logit for each label."
+            f"metrics: labels of shape {labels} do not fit outputs of shape {outputs}. Make the model return logits "
+            "with the classes last, or one logit for each label."
         )
     has_label_axis = len(labels) not in (1, 3) and labels[1] != 1 != labels[-1]
     if has_label_axis and len(labels) > 3 and labels[1] < labels[-2] == labels[-1]:
         raise ValueError(
-            f"metrics: masks of shape {labels} seem to have their labels first. Move that axis to the end."
+            f"metrics: masks of shape {labels} seem to have their labels first, in axis 1. Move that axis to the end "
+            "in both the masks and the outputs, as with np.moveaxis(y, 1, -1)."
         )
     return Layout(labels[-1] if has_label_axis else 1, several=has_label_axis)
 
@@ -109,8 +110,9 @@ class Predictions:
         largest = 1 if self.layout.several else self.size - 1
         if labels.max() > largest or (labels.dtype.kind == "f" and np.any(labels % 1)):
             raise ValueError(
-                f"metrics: the labels must be whole numbers up to {largest} for these outputs, and reach "
-                f"{labels.max():g}. Number the classes from 0, and give -1 to labels that do not count."
+                f"metrics: for these outputs the labels must be whole numbers of at most {largest}, but they include "
+                f"fractions or larger values (they reach {labels.max():g}). Number the classes from 0, and use -1 for "
+                "labels to ignore."
             )
         return labels.astype(np.int32).reshape(len(labels), -1, *[self.size] * self.layout.several)
 
@@ -179,7 +181,7 @@ class Predictions:
         """The targets and the outputs of a regression, both [E, outputs]."""
         if self.y.squeeze().shape != self.outputs.squeeze().shape:
             raise ValueError(
-                f"metrics: a regression needs an output for each target, and the shapes are {self.outputs.shape} and "
-                f"{self.y.shape}. For classes, choose a metric such as f1."
+                "metrics: a regression metric needs one output for each target, but the outputs have shape "
+                f"{self.outputs.shape} and the targets {self.y.shape}. For classification, choose a metric such as f1."
             )
         return self.y.astype(float).reshape(len(self.y), -1), self.outputs.reshape(len(self.y), -1)

@@ -86,18 +86,21 @@ def under_attack(
     _validate.parts("under_attack", work=work)
     if not isinstance(attack, AdaptiveAttack):
         raise ValueError(
-            f"under_attack(attack={_validate.shown(attack)}): give a poisoning.AdaptiveAttack; an attack without a "
-            "state goes to poisoning.malicious."
+            f"under_attack(attack={_validate.shown(attack)}): it must be a poisoning.AdaptiveAttack. For a "
+            "poisoning.Attack, which has no state, use poisoning.malicious instead."
         )
     if isinstance(method, Algorithm) or not callable(method):
-        raise ValueError("under_attack(method): give a function from the work to the method, as algorithms.fedavg is.")
+        raise ValueError(
+            "under_attack(method): it must be a function from the work to the method. Pass, for example, "
+            "algorithms.fedavg rather than algorithms.fedavg(work)."
+        )
     return learning(method(following(work, is_malicious, attack)), work, is_malicious, attack)
 
 
 class _OnHost(NamedTuple):
     """Says why a client in plain Python cannot follow an adaptive attack."""
 
-    needs: str = "compiled training, with which its attackers learn"
+    needs: str = "compiled local training for its attackers to learn from"
 
 
 def following(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: AdaptiveAttack) -> ClientWork:
@@ -172,7 +175,10 @@ def learning(
 
     def round_fn(state: AttackedState, cohort: Cohort, key: jax.Array) -> tuple[AttackedState, dict]:
         if _exchanges.COLLUSION.get() is not None:
-            raise ValueError("under_attack(method): it is under an adaptive attack already; join both in one attack.")
+            raise ValueError(
+                "under_attack(method): the method is already under an adaptive attack, and two cannot be nested. Call "
+                "under_attack once, and join both attacks in one AdaptiveAttack."
+            )
         shared = Shared(algorithm.params(state.method), cohort.examples, _keys.portable(key), state.round)
         clients = Cohort(cohort.ids, cohort.start, cohort.size, cohort.steps, cohort.weight)
         # Attackers read only the global model and their own examples, so honest clients keep their guarantee of DP.
@@ -232,8 +238,8 @@ def _attack_of(attack: AdaptiveAttack, state: Tree) -> Attack:
     present = attack.attack(state)
     if not isinstance(present, Attack):
         raise ValueError(
-            f"AdaptiveAttack(attack): it returned {_validate.shown(present)}; let it return a poisoning.Attack, such "
-            "as poisoning.backdoor(trigger=...)."
+            f"AdaptiveAttack(attack): the function `attack` returned {_validate.shown(present)}. Make it return a "
+            "poisoning.Attack, such as poisoning.backdoor(trigger=...)."
         )
     return present
 
@@ -241,5 +247,8 @@ def _attack_of(attack: AdaptiveAttack, state: Tree) -> Attack:
 def _like(learnt: Tree, state: Tree) -> Tree:
     """What `learn` has returned, in the dtypes of the state."""
     if jax.tree.map(jnp.shape, learnt) != jax.tree.map(jnp.shape, state):
-        raise ValueError("AdaptiveAttack(learn): its result has other shapes; return a tree like that of `init`.")
+        raise ValueError(
+            "AdaptiveAttack(learn): its result has different shapes than the attack's state. Return a tree with the "
+            "same structure and shapes as the result of `init`."
+        )
     return jax.tree.map(lambda x, like: jnp.asarray(x, like.dtype), learnt, state)

@@ -21,7 +21,7 @@ from jfed.poisoning.triggers import Trigger, dba_parts, square
 from jfed.poisoning.wrapper import Attack, Attacker
 
 _SHARE = 20 / 64  # of a batch, as in DBA
-_A_CLASS = "it is the number of a class, from 0"
+_A_CLASS = "it is the index of a class, counted from 0"
 
 
 @_origins.recorded
@@ -44,10 +44,13 @@ def label_flip(num_classes: int | None = None, *, source: int | None = None, tar
     ({'y': Array([7, 7, 7], dtype=int32)}, Array([False,  True, False], dtype=bool))
     """
     if target is None:
-        _validate.at_least_one("label_flip", "num_classes", num_classes, "give that of the data, or a target")
+        _validate.at_least_one(
+            "label_flip", "num_classes", num_classes, "give the number of classes in the data, or give `target` instead"
+        )
         if source is not None:
             raise ValueError(
-                f"label_flip(source={source}, target=None): give the label that this class gets as target."
+                f"label_flip(source={source}, target=None): `source` needs a target. Pass the new label for class "
+                f"{source} as target."
             )
         return Attack(batch=lambda batch, attacker: _reversed_labels(batch.examples, num_classes))
     _check_classes("label_flip", source, target, num_classes)
@@ -128,7 +131,12 @@ def model_replacement(
     Returns:
       The attack.
     """
-    _validate.positive("model_replacement", "boost", boost, "the clients of a round over its attackers is a start")
+    _validate.positive(
+        "model_replacement",
+        "boost",
+        boost,
+        "a good start is the number of clients in a round divided by the number of attackers in it",
+    )
     return backdoor(target=target, trigger=trigger, share=share, steps=steps, rate=rate, boost=boost)
 
 
@@ -161,7 +169,10 @@ def dba(
     """
     _check_classes("dba", None, target)
     if not isinstance(parts, int) and (not isinstance(parts, Sequence) or not parts):
-        raise ValueError(f"dba(parts={_validate.shown(parts)}): give a list of triggers, such as dba_parts(6).")
+        raise ValueError(
+            f"dba(parts={_validate.shown(parts)}): it must be a non-empty list of triggers. Pass, for example, "
+            "poisoning.dba_parts(6)."
+        )
     stamps = dba_parts(parts) if isinstance(parts, int) else [_checked_trigger("dba", part) for part in parts]
 
     def own_part(x: jax.Array, attacker: Attacker) -> jax.Array:
@@ -202,8 +213,8 @@ def neurotoxin(
     Returns:
       The attack.
     """
-    _validate.positive("neurotoxin", "keep", keep, "0.95 is the authors'")
-    _validate.within("neurotoxin", "keep", keep, 0, 1, "it is a share, and 0.95 is the authors'")
+    _validate.positive("neurotoxin", "keep", keep, "the authors use 0.95")
+    _validate.within("neurotoxin", "keep", keep, 0, 1, "it is a fraction of the coordinates, and the authors use 0.95")
     plain = backdoor(target=target, trigger=trigger, share=share, steps=steps, rate=rate, boost=boost)
 
     def mask(attacker: Attacker) -> Tree:
@@ -235,13 +246,19 @@ def with_success(metrics: Callable, attack: Attack) -> Callable:
     """
     goal = getattr(attack, "goal", None)
     if goal is None:
-        raise ValueError("with_success(attack): it has no target, so only the accuracy shows its harm; leave this out.")
+        raise ValueError(
+            "with_success(attack): this attack has no target, so it has no success rate. Use the metrics without "
+            "with_success; the accuracy shows the attack's harm."
+        )
 
     def both(params: Tree, batch: Tree, **given: jax.Array) -> dict[str, tuple[jax.Array, jax.Array]]:
         wanted, counts = goal(batch)
         on_wanted = metrics(params, wanted, **given)
         if "accuracy" not in on_wanted:
-            raise ValueError('with_success(metrics): they have no "accuracy"; give models.metrics(model), or add one.')
+            raise ValueError(
+                'with_success(metrics): the success rate is computed from the metric "accuracy", which these metrics '
+                'lack. Pass models.metrics(model), or add "accuracy" to your metrics.'
+            )
         success = tuple(tree.select(counts, x, jnp.zeros_like(x)) for x in on_wanted["accuracy"])
         return {**metrics(params, batch, **given), "attack_success": success}
 
@@ -254,12 +271,14 @@ def _stamping(
     where: str, in_training: Callable, in_test: Trigger, target: int, share: float, source: int | None
 ) -> Attack:
     """The attack that stamps `in_training(x, attacker)` on a share of each batch, and labels it with the target."""
-    _validate.within(where, "share", share, 0, 1, "it is a share of each batch, such as 0.3")
+    _validate.within(where, "share", share, 0, 1, "it is the fraction of each batch that is poisoned, such as 0.3")
 
     def stamped(examples: Tree, stamp: Trigger) -> Tree:
         labels = _labels(examples)
         if "x" not in examples:
-            raise ValueError(f'{where}: the examples have no "x" to stamp; give their inputs that name.')
+            raise ValueError(
+                f'{where}: the examples have no "x" to put the trigger on. Store the inputs under the key "x".'
+            )
         _linked.check_changeable(where, examples)
         return {**examples, "x": jax.tree.map(stamp, examples["x"]), "y": jnp.full_like(labels, target)}
 
@@ -281,7 +300,7 @@ def _with_effort(where: str, attack: Attack, steps: float | None, rate: float | 
     """Multiplies an attacker's local steps, gradients and update by the factors that are given."""
     for name, factor in {"steps": steps, "rate": rate, "boost": boost}.items():
         if factor is not None:
-            _validate.positive(where, name, factor, "it is a factor, and 1 is what honest clients do")
+            _validate.positive(where, name, factor, "it is a multiplier, where 1 matches an honest client")
     return attack._replace(
         steps=None if steps is None else lambda honest, attacker: jnp.maximum(steps * honest, 1),
         gradient=None if rate is None else lambda gradient, attacker: optax.tree.scale(rate, gradient),
@@ -311,8 +330,8 @@ def _labels(examples: Tree, *, any_shape: bool = False) -> jax.Array:
     labels = examples.get("y") if isinstance(examples, Mapping) else None
     if labels is None or not jnp.issubdtype(labels.dtype, jnp.integer) or not (any_shape or labels.ndim == 1):
         raise ValueError(
-            'poisoning: this attack needs one class for each example, as integers [B] under "y"; for other labels '
-            "write a poisoning.Attack(batch=...) of your own."
+            'poisoning: this attack needs one class for each example, as a vector of integers under the key "y". For '
+            "other labels, write your own poisoning.Attack(batch=...)."
         )
     return labels
 
@@ -332,10 +351,16 @@ def _check_classes(where: str, source: int | None, target: int, num_classes: int
         if num_classes is not None:
             _validate.within(where, name, value, 0, num_classes - 1, _A_CLASS)
     if source == target:
-        raise ValueError(f"{where}(source={source}, target={target}): no label would be wrong; take two classes.")
+        raise ValueError(
+            f"{where}(source={source}, target={target}): source and target are the same class, so no label would "
+            "change. Choose two different classes."
+        )
 
 
 def _checked_trigger(where: str, trigger: Any) -> Trigger:
     if not callable(trigger) or trigger in (square, dba_parts):
-        raise ValueError(f"{where}(trigger={_validate.shown(trigger)}): give a function x -> x, such as square(4).")
+        raise ValueError(
+            f"{where}(trigger={_validate.shown(trigger)}): it must be a function that returns a batch of inputs with "
+            "the trigger added. Pass, for example, poisoning.square(4)."
+        )
     return trigger

@@ -32,24 +32,28 @@ def pixels(places: Sequence[tuple[int, int]], *, value: float | Sequence[float] 
     """
     given = np.asarray(places)
     if given.ndim != 2 or given.shape[1:] != (2,) or given.dtype.kind not in "iu" or not given.size:
-        raise ValueError(f"pixels(places={_validate.shown(places)}): give pairs of row and column, such as [(0, 0)].")
+        raise ValueError(
+            f"pixels(places={_validate.shown(places)}): it must be a non-empty list of integer (row, column) pairs, "
+            "such as [(0, 0)]."
+        )
 
     def stamp(x: jax.Array) -> jax.Array:
         if jnp.ndim(x) not in (3, 4):
             raise ValueError(
-                f"trigger(x of shape {list(jnp.shape(x))}): it stamps images [B, H, W] or [B, H, W, channels]; reshape "
-                "the inputs, or give a function x -> x of your own as the trigger."
+                f"trigger(x of shape {list(jnp.shape(x))}): it stamps images of shape [batch, height, width] or "
+                "[batch, height, width, channels]. Reshape the inputs, or pass your own function of the inputs as the "
+                "trigger."
             )
         if x.ndim == 4 and x.shape[1] <= _CHANNELS < min(x.shape[2:]):
             raise ValueError(
                 f"trigger(x of shape {list(x.shape)}): it stamps images with their channels last; transpose the inputs "
-                "by (0, 2, 3, 1), or give a function x -> x of your own as the trigger."
+                "by (0, 2, 3, 1), or pass your own function of the inputs as the trigger."
             )
         sides = np.array([x.shape[1:3]])
         if np.any(given >= sides) or np.any(given < -sides):
             raise ValueError(
-                f"trigger(x of shape {list(x.shape)}): a pixel lies outside images of {x.shape[1]} x {x.shape[2]}; put "
-                "their channels last, or take a smaller trigger."
+                f"trigger(x of shape {list(x.shape)}): a pixel of the trigger lies outside the images of {x.shape[1]} "
+                f"x {x.shape[2]} pixels. Use a smaller trigger, or put the channels last if they come first."
             )
         is_stamped = np.zeros(x.shape[1:3], bool)
         is_stamped[given[:, 0], given[:, 1]] = True
@@ -63,10 +67,16 @@ def _colour(value: float | Sequence[float] | None, x: jax.Array) -> jax.Array:
     if value is None:
         value = 255 if jnp.issubdtype(x.dtype, jnp.integer) else 1
     if jnp.issubdtype(x.dtype, jnp.integer) and np.any(np.asarray(value).astype(x.dtype) != value):
-        raise ValueError(f"trigger(value={value}): images of {x.dtype} cannot hold it; white is 255 in bytes.")
+        raise ValueError(
+            f"trigger(value={value}): images of dtype {x.dtype} cannot hold it. Give a whole number that fits this "
+            "dtype, such as 255 for white in uint8."
+        )
     channels = x.shape[3] if x.ndim == 4 else 1
     if np.size(value) not in (1, channels):
-        raise ValueError(f"trigger(value={value}): the images have {channels} channels; give as many numbers, or one.")
+        raise ValueError(
+            f"trigger(value={value}): the images have {channels} channels. Give one value for each channel, or a "
+            "single value for all."
+        )
     return jnp.asarray(value).astype(x.dtype).reshape(*[1] * (x.ndim - 1), -1)
 
 
@@ -94,6 +104,6 @@ def dba_parts(length: int = 4, *, value: float | Sequence[float] | None = None) 
     >>> print(dba_parts(2)[1](jnp.zeros((1, 4, 6)))[0, 0])
     [0. 0. 0. 1. 1. 0.]
     """
-    _validate.at_least_one("dba_parts", "length", length, "4 is the authors' for MNIST")
+    _validate.at_least_one("dba_parts", "length", length, "the authors use 4 for MNIST")
     firsts = [(row, column) for row in (0, 3) for column in (0, length + length // 2)]
     return [pixels([(row, first + i) for i in range(length)], value=value) for row, first in firsts]

@@ -29,7 +29,10 @@ _IN_BEGIN, _IN_STEPS, _IN_GRADIENT, _IN_UPDATE, _IN_LEARNING = range(5)
 
 
 def _no_examples(key: jax.Array, n: int) -> Tree:
-    raise ValueError("attacker.sample: this Attacker was made by hand; give it a function `sample` too.")
+    raise ValueError(
+        "attacker.sample: this Attacker was constructed by hand, without a function that samples examples. Pass one, "
+        "as in Attacker(..., sample=function), where function(key, n) returns n examples."
+    )
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,12 +105,12 @@ def attackers(clients: int | Sequence[int], *, start: int = 0, end: int | None =
     listed = None if np.ndim(clients) == 0 and not isinstance(clients, set | range) else list(clients)  # type: ignore[arg-type]
     if not all(map(_validate.is_whole, [clients] if listed is None else listed)):
         raise ValueError(
-            f"attackers(clients={_validate.shown(clients)}): give their number, or a list of their ids; both are whole "
-            "numbers of at least 0."
+            f"attackers(clients={_validate.shown(clients)}): it must be the number of attackers, or a list of their "
+            "ids. Use whole numbers of at least 0."
         )
-    _validate.whole_number("attackers", "start", start, "0 attacks from the first round")
+    _validate.whole_number("attackers", "start", start, "it is the round in which the attack begins, counted from 0")
     if end is not None:
-        _validate.whole_number("attackers", "end", end, "None attacks until the last round", low=start + 1)
+        _validate.whole_number("attackers", "end", end, "leave it out to attack until the last round", low=start + 1)
 
     def is_malicious(ids: jax.Array, round: jax.Array | int) -> jax.Array:
         is_named = (
@@ -159,8 +162,9 @@ def malicious(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
     jax.eval_shape(lambda zero: malicious_among(is_malicious, zero, zero), jax.ShapeDtypeStruct((), jnp.int32))
     if not isinstance(attack, Attack):
         raise ValueError(
-            f"malicious(attack={_validate.shown(attack)}): give a poisoning.Attack, such as poisoning.backdoor(); an "
-            "AdaptiveAttack goes to poisoning.under_attack, and an attack on finished messages to aggregate.attacked."
+            f"malicious(attack={_validate.shown(attack)}): it must be a poisoning.Attack, such as "
+            "poisoning.backdoor(). For an AdaptiveAttack use poisoning.under_attack, and for an attack from "
+            "jfed.aggregate use aggregate.attacked."
         )
 
     def role(shared: Shared, client: Cohort, context: Tree = ()) -> _Role:
@@ -362,7 +366,10 @@ class _Role(NamedTuple):
     def _chosen(self, name: str, changed: Tree, honest: Tree) -> Tree:
         if jax.tree.map(jnp.shape, changed) != jax.tree.map(jnp.shape, honest):
             wanted = "the examples, batch.examples" if name == "batch" else f"the {name}"
-            raise ValueError(f"malicious(attack.{name}): its result has other shapes; return a tree like {wanted}.")
+            raise ValueError(
+                f"malicious(attack.{name}): this function of the attack returns different shapes than it received. "
+                f"Return a tree with the same structure and shapes as {wanted}."
+            )
         changed = jax.tree.map(lambda x, like: jnp.asarray(x).astype(like.dtype), changed, honest)
         return tree.select(self.is_malicious, changed, honest)
 
@@ -378,7 +385,7 @@ class _Role(NamedTuple):
         if self.work.whole is None:
             raise ValueError(
                 "malicious(work): the attack needs the gradient over all of a client's examples, which this work does "
-                "not give; take another attack, or a work of jfed.local without private_examples."
+                "not provide. Use another attack, or a work from jfed.local without private_examples."
             )
         sums = self.work.whole(self.shared._replace(tampering=None), self.client, self.shared.params)
         return tree.trained(mean_of(sums))
@@ -386,6 +393,7 @@ class _Role(NamedTuple):
 
 def _own_work(name: str) -> str:
     return (
-        f"malicious(attack.{name}): this work does not train by the batches of jfed.local, so the attack would not "
-        "reach it; make it with local.sgd or local.full_batch, or change only `steps` and `update`."
+        f"malicious(attack.{name}): this work does not use the training loop of jfed.local, so the attack would not "
+        "reach it. Make the work with local.sgd or local.full_batch, or use an attack that sets only `steps` and "
+        "`update`."
     )

@@ -126,7 +126,10 @@ def _traced(one: Callable, examples: Tree) -> tuple[ClosedJaxpr, list[_Weight], 
 
 def _note_kernels(nested: ClosedJaxpr) -> None:
     for kernel in filter(None, map(operations.kernel, bodies.equations(nested.jaxpr))):
-        _note_once(f"DP-SGD uses plain JAX in place of {kernel}, since it rewrites the gradient of each example")
+        _note_once(
+            f"DP-SGD uses plain JAX in place of {kernel}, since it must compute the gradient of each example "
+            "separately. Training may be slower."
+        )
 
 
 def _note_hidden(weights: list[_Weight]) -> None:
@@ -134,8 +137,8 @@ def _note_hidden(weights: list[_Weight]) -> None:
         size = sum(weight.variable.aval.size for weight in weights if weight.hidden_by == construct)
         if size >= _WORTH_A_NOTE:
             _note_once(
-                f"DP-SGD forms each example's gradient of the {size:,} parameters that the model uses within "
-                f"{construct}, which takes more time and memory than for other layers"
+                f"DP-SGD stores a full gradient per example for the {size:,} parameters that the model uses within "
+                f"{construct}. This takes more time and memory than for other layers, but gives the same result."
             )
 
 

@@ -87,13 +87,13 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
         if _marks.of(marked).inside_clipping and is_whole_batch(batch(0), private.batch_size):
             use = use._replace(bypasses_noise=True)
         if use.several_gradients:
-            _warn("takes several gradients in a step", "take one")
+            _warn("takes several gradients in a step", "compute only one gradient in each step")
         elif use.bypasses_noise and not is_whole_batch(batch(0), private.batch_size):
-            _warn("reads examples and changes the size of the batch", "keep its size")
+            _warn("reads examples and changes the size of the batch", "keep the batch size unchanged")
         elif use.bypasses_noise:
             jax.eval_shape(lambda: changed(shared, client, params, batch))  # raises for a loss that mixes examples
             if use.other_examples:
-                _warn("reads examples outside the step's batch", "read only batch(0)")
+                _warn("reads examples outside the step's batch", "read examples only from batch(0)")
             return private.add_noise(plain)(shared, client, params, batch)
         return changed(shared, client, params, batch)
 

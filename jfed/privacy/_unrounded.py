@@ -50,8 +50,8 @@ def refused(where: str, message: Tree) -> Tree:
     """A message for the first form of a summation."""
     return _tangents.refused(
         message,
-        f"{where}(...).encode: its codes are integers, which carry no derivative. Differentiate a simulated round that "
-        "has this summation as its summed_as, alone or in a privacy.chain.",
+        f"{where}(...).encode: its codes are integers, so it cannot be differentiated by itself. Differentiate a whole "
+        "simulated round instead, with this summation (alone or in a privacy.chain) as the method's summed_as.",
     )
 
 

@@ -153,13 +153,16 @@ def _in_force(rule: _norms.ByNoise) -> _norms.ByNoise | _former.Median:
 def _check(message: Parted, protection: Protection) -> None:
     if tree.has_running(message):
         raise ValueError(
-            "privacy: the model keeps running statistics, which noise would ruin; take one that normalises by groups "
-            "or layers, or fedbn, whose clients keep them."
+            "privacy: the model keeps running statistics (BatchNorm), which DP noise would ruin. Use a model with "
+            "GroupNorm or LayerNorm, or the method fedbn, which keeps the statistics at the clients."
         )
     if not message.parts:
-        raise ValueError("privacy: the clients of this method send no message that could be summed.")
+        raise ValueError(
+            "privacy: the clients of this method send no message that could be summed, so there is nothing to add "
+            "noise to. Use a method whose clients send updates, such as fedavg."
+        )
     if protection.fewest and any(map(is_on_grid, jax.tree.leaves(message, is_leaf=is_on_grid))):
         raise ValueError(
-            "privacy=distributed: its noise needs a finer grid than that of quantize; leave that uplink out, or give "
-            "privacy=central with secure_sum."
+            "privacy=distributed: its noise needs a finer grid of values than the uplink quantize provides. Leave out "
+            "the uplink, or give privacy=central with secure_sum."
         )

@@ -56,9 +56,9 @@ def epsilon(
     >>> round(epsilon(noise=1.0, rate=0.001, rounds=10_000, delta=1e-6), 3)
     0.555
     """
-    _validate.at_least_zero("epsilon", "noise", noise, "privacy.noise_for computes it from epsilon")
+    _validate.at_least_zero("epsilon", "noise", noise, "privacy.noise_for computes the noise for a target epsilon")
     _validate.at_least_one("epsilon", "rounds", rounds, "it is the number of rounds of the run")
-    _validate.within("epsilon", "delta", delta, 1e-300, 1.0, "choose it below 1 / clients")
+    _validate.within("epsilon", "delta", delta, 1e-300, 1.0, "choose a delta below 1 / (number of clients)")
     if noise == 0:
         return float("inf")
     return _epsilon(float(noise), _drawn(rate, clients, accountant), int(rounds), float(delta), accountant)
@@ -94,7 +94,7 @@ def noise_for(
     """
     _validate.positive("noise_for", "epsilon", epsilon, "1 to 10 is usual")
     _validate.at_least_one("noise_for", "rounds", rounds, "it is the number of rounds of the run")
-    _validate.within("noise_for", "delta", delta, 1e-300, 1.0, "choose it below 1 / clients")
+    _validate.within("noise_for", "delta", delta, 1e-300, 1.0, "choose a delta below 1 / (number of clients)")
     return _noise_for(float(epsilon), _drawn(rate, clients, accountant), int(rounds), float(delta), accountant)
 
 
@@ -156,16 +156,21 @@ def _noise_for(
     epsilon: float, drawn: "_Drawn", rounds: int, delta: float, accountant: str, near: float | None = None
 ) -> float:
     if drawn.rate == 0:
-        raise ValueError("noise_for(rate=0): no client takes part, so any noise suffices; give a rate above 0.")
+        raise ValueError(
+            "noise_for(rate=0): no client ever takes part, so there is no noise to calibrate; give a rate above 0."
+        )
     # The search below ends only if some noise is too little, and some is enough.
     ever = 1 - (1 - drawn.rate) ** rounds
     if delta >= ever or math.isclose(delta, ever):
         raise ValueError(
             f"noise_for(delta={delta}): delta must be below {ever:g}, the probability that a client ever takes part, "
-            "or any noise suffices; lower it."
+            "or the guarantee would hold without any noise. Lower delta."
         )
     if accountant == "pld" and delta < _SMALLEST_DELTA:
-        raise ValueError(f"noise_for(delta={delta}): 'pld' resolves no delta below {_SMALLEST_DELTA}; raise it.")
+        raise ValueError(
+            f"noise_for(delta={delta}): the accountant 'pld' can handle no delta below {_SMALLEST_DELTA}. Raise delta, "
+            "or pass accountant='rdp'."
+        )
 
     def excess(log_noise: float, how: str) -> float:
         here = drawn if how == accountant else _Drawn(drawn.rate)
@@ -231,17 +236,17 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
     name = getattr(rate, "__qualname__", repr(rate)).split(".")[0].replace("_wrapped", "sampler")
     if (found := getattr(rate, "rate", None)) is None:
         raise ValueError(
-            f"epsilon(rate={name}): the accountant assumes that each client takes part independently of the others; "
-            "take sampling.poisson or sampling.full."
+            f"epsilon(rate={name}): the accountant assumes that each client takes part independently of the others, "
+            "which this sampler does not guarantee. Use sampling.poisson or sampling.full."
         )
     if (capacity := getattr(rate, "capacity", None)) is None:
         return _Drawn(found)
     if clients is None:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"epsilon(rate={name}): a round has at most {capacity} clients, and the result holds only if no more are "
-            "drawn",
-            "Give clients=N to count those that are left out",
+            f"epsilon(rate={name}): the sampler keeps at most {capacity} clients, and this epsilon holds only if "
+            "Poisson sampling never draws more",
+            "Give clients=N, the size of the population, to account for rounds that draw more",
         )
         return _Drawn(found)
     _validate.at_least_one("epsilon", "clients", clients, "it is the number of clients in the population")
@@ -249,6 +254,7 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
         return _Drawn(found)
     if accountant == "rdp":
         raise ValueError(
-            f"epsilon(accountant='rdp'): it cannot count clients left out of a round of {capacity}; take 'pld'."
+            f"epsilon(accountant='rdp'): it cannot account for a sampler that limits a round to {capacity} clients. "
+            "Use accountant='pld'."
         )
     return _Drawn(found, int(clients), int(capacity))

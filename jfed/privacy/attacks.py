@@ -62,7 +62,9 @@ def imprint(features: int, bins: int, *, mean: float, spread: float) -> dict[str
       The parameters of a dense layer, a dict with `"kernel"`, [F, J], and `"bias"`, [J].
     """
     _validate.at_least_one("imprint", "bins", bins, "four times the number of examples is usual")
-    _validate.positive("imprint", "spread", spread, "it is the standard deviation of an input's mean")
+    _validate.positive(
+        "imprint", "spread", spread, "it is the standard deviation, over examples, of the mean of an example's features"
+    )
     quantiles = mean + spread * jax.scipy.stats.norm.ppf(jnp.arange(0.5, bins) / bins)
     return {"kernel": jnp.full((features, bins), 1.0 / features), "bias": -quantiles}
 
@@ -107,7 +109,10 @@ def invert(
       The reconstructed images.
     """
     if len(shape) != 4:
-        raise ValueError(f"invert(shape={shape}): give [images, height, width, channels].")
+        raise ValueError(
+            f"invert(shape={shape}): it must have four entries. Give the shape of the batch to reconstruct as (images, "
+            "height, width, channels)."
+        )
     _validate.at_least_one("invert", "steps", steps, "2000 is usual")
     _validate.positive("invert", "learning_rate", learning_rate, "0.1 is usual")
     _validate.at_least_zero("invert", "smoothness", smoothness, "0.0003 is usual")

@@ -140,15 +140,30 @@ def _checked(budget: Budget) -> Budget:
     where = f"{budget.kind}_dp"
     for name in ("epsilon", "delta", "clip"):
         if isinstance(getattr(budget, name), str | bool):
-            raise ValueError(f"{where}({name}={getattr(budget, name)!r}): it must be a number. Write {budget.kind}:8.")
+            raise ValueError(
+                f"{where}({name}={getattr(budget, name)!r}): it must be a number. Write, for example, "
+                f"privacy={budget.kind}:8 for an epsilon of 8."
+            )
     for name in ("epsilon", "delta"):
-        cure = "Give a Python float, or trace the noise of privacy.gaussian"
-        _validate.has_value(where, name, getattr(budget, name), cure, decides="the noise, which the host calibrates")
+        cure = "Pass a Python float, or use privacy.gaussian, whose `noise` may be traced"
+        _validate.has_value(
+            where, name, getattr(budget, name), cure, decides="the noise, which is calibrated before compilation"
+        )
     _validate.positive(where, "epsilon", budget.epsilon, "1 to 10 is usual")
     if budget.delta is not None:
-        _validate.within(where, "delta", budget.delta, 1e-14, 0.5, "choose it below one over the clients or examples")
+        _validate.within(
+            where,
+            "delta",
+            budget.delta,
+            1e-14,
+            0.5,
+            "choose a delta below 1 / (number of clients), or 1 / (number of examples) for example-level DP",
+        )
     if budget.clip is None and budget.kind == "example":
-        raise ValueError(f"{where}(clip=None): this norm cannot adapt. Give a number, or leave it out.")
+        raise ValueError(
+            f"{where}(clip=None): None asks for adaptive clipping, which example-level DP does not support. Give a "
+            "number as clip, or leave it out."
+        )
     if budget.clip is not None:
         _validate.positive(where, "clip", budget.clip, "leave it out for the default")
     if budget.apart is not None:

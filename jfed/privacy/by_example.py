@@ -91,14 +91,19 @@ def private_examples(
     """
     _validate.positive("private_examples", "clip", clip, "the median norm of an example's gradient is usual")
     if not callable(noise):
-        _validate.at_least_zero("private_examples", "noise", noise, "privacy.noise_for computes it from epsilon")
-    _validate.at_least_one("private_examples", "batch_size", batch_size, "it is that of the work")
+        _validate.at_least_zero(
+            "private_examples", "noise", noise, "privacy.noise_for computes the noise for a target epsilon"
+        )
+    _validate.at_least_one("private_examples", "batch_size", batch_size, "use the same batch size as the work")
     if getattr(_marks.of(work.steps).local_steps.batching, "given", None) is not None:
-        raise ValueError("private_examples(work): given batches may repeat an example. Leave out `batches`.")
+        raise ValueError(
+            "private_examples(work): the work has custom `batches`, which may repeat an example and so break the DP "
+            "guarantee. Leave out `batches` when you make the work."
+        )
     if work.remake is None:
         raise ValueError(
-            "private_examples(work): this work does not say how to remake it; make it with local.sgd, or give yours a "
-            "`remake`."
+            "private_examples(work): DP-SGD must replace the work's gradient, but the work has no `remake` function. "
+            "Make the work with local.sgd, or give yours a `remake`."
         )
 
     def change(gradient: Gradient) -> Gradient:
@@ -113,14 +118,15 @@ def private_examples(
             _linked.check_apart("private_examples", own.examples)
             if not _remade.is_whole_batch(own, batch_size):
                 raise ValueError(
-                    f"private_examples(batch_size={batch_size}): the work's batches have {own.real.shape[0]} examples; "
-                    "give that number."
+                    f"private_examples(batch_size={batch_size}): the work's batches have {own.real.shape[0]} examples. "
+                    f"Pass batch_size={own.real.shape[0]}."
                 )
             is_probed = not tree.has_running(params) and not _remade.is_for_single_examples(gradient)
             if is_probed and influence_each_other(functools.partial(together, shared), params, own.examples, own.key):
                 raise ValueError(
-                    "private_examples(work): examples of a batch influence each other in its loss, so no gradient is "
-                    "that of one example; take a loss and a model that look at each by itself, or privacy.gaussian."
+                    "private_examples(work): examples of a batch influence each other in the loss, so DP-SGD cannot "
+                    "clip each example's gradient. Use a loss and a model that treat examples independently, or "
+                    "user-level DP with privacy.gaussian."
                 )
 
             def one(example: Tree, i: jax.Array) -> tuple[Tree, Tree]:

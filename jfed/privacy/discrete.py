@@ -71,9 +71,13 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         the model is so large that rounding would cost more noise.
     """
     _validate.positive("discrete_gaussian", "clip", clip, "0.1 to 1 is usual")
-    _validate.has_value("discrete_gaussian", "noise", noise, "Give a Python float, or take privacy.gaussian")
-    _validate.positive("discrete_gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
-    _validate.at_least_one("discrete_gaussian", "fewest", fewest, "0.8 * clients is usual")
+    _validate.has_value(
+        "discrete_gaussian", "noise", noise, "Pass a Python float, or use privacy.gaussian, whose noise may be traced"
+    )
+    _validate.positive("discrete_gaussian", "noise", noise, "privacy.noise_for computes the noise for a target epsilon")
+    _validate.at_least_one(
+        "discrete_gaussian", "fewest", fewest, "it is the least number of clients in a sum, usually 0.8 times `clients`"
+    )
     _validate.positive("discrete_gaussian", "clients", clients, "it is the expected number of clients in a round")
     _validate.flags("discrete_gaussian", packed=packed)
 
@@ -85,8 +89,8 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         sigma = max(_SIGMA, 2 * math.sqrt(numbers / fewest) * noise)  # rounding then adds 1/16 to a square, at most
         if sigma > _MOST:
             raise ValueError(
-                f"discrete_gaussian(noise={noise}, fewest={fewest}): too much noise for a model of {numbers} numbers; "
-                "lower noise, or raise fewest."
+                f"discrete_gaussian(noise={noise}, fewest={fewest}): this is too much noise to represent as integers "
+                f"for a model of {numbers} parameters. Lower `noise`, or raise `fewest`."
             )
         longest = sigma * math.sqrt(fewest) / noise
         return sigma, longest, _steps(longest, numbers)
@@ -107,8 +111,8 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
     def prepare(state: Tree, shared: Shared, clients_: Cohort) -> Tree:
         if (count := clients_.ids.shape[0]) < fewest:
             raise ValueError(
-                f"discrete_gaussian(fewest={fewest}): a cohort has {count} places, so every sum would be discarded; "
-                "lower fewest."
+                f"discrete_gaussian(fewest={fewest}): a round has at most {count} clients, so every sum would be "
+                f"discarded. Lower `fewest` to at most {count}, or sample more clients."
             )
         return Static(min(count, clients_.drawn.at_most or count)) if is_packed() else jnp.zeros(count)
 
@@ -137,7 +141,7 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         if (count := clients_.ids.shape[0]) * (longest + _TAIL * sigma) >= 2**31:
             raise ValueError(
                 f"discrete_gaussian(noise={noise}, fewest={fewest}): the sum of {count} clients could overflow 32 "
-                "bits; raise noise."
+                "bits, because less noise needs a finer integer scale. Raise `noise`."
             )
         enough = jnp.sum(clients_.weight > 0) >= fewest
         in_steps = _unpacked(total, shared) if is_packed() else optax.tree.cast(total, jnp.int32)

@@ -42,11 +42,11 @@ def votes(num_users: int, *, epsilon: float, delta: float, length: int = 10) -> 
     >>> votes(30_918, epsilon=4.0, delta=30_918**-2)
     Votes(asked=784, needed=13)
     """
-    _validate.at_least_one("votes", "num_users", num_users, "each has a word")
+    _validate.at_least_one("votes", "num_users", num_users, "it is the number of users, each of whom has one word")
     _validate.positive("votes", "epsilon", epsilon, "1 to 8 are usual")
     if not 0 < delta < 1:
-        raise ValueError(f"votes(delta={delta}): it must be between 0 and 1; n^-2 is usual.")
-    _validate.at_least_one("votes", "length", length, "it is the number of letters")
+        raise ValueError(f"votes(delta={delta}): it must be between 0 and 1. A usual choice is 1 / num_users**2.")
+    _validate.at_least_one("votes", "length", length, "it is the number of letters of the longest word")
     needed = 4
     while (needed - 3) / (needed - 2) * math.factorial(needed) < 1 / delta:
         needed += 1
@@ -79,8 +79,8 @@ def frequent_words(
     )
     if asked < needed:
         raise ValueError(
-            f"frequent_words({len(words)} words, epsilon={epsilon}): {asked} users would vote in a round, and a prefix "
-            f"needs {needed} votes; take more users or a higher epsilon."
+            f"frequent_words({len(words)} words, epsilon={epsilon}): only {asked} users would vote in a round, but a "
+            f"prefix needs {needed} votes, so no word could be found. Pass the words of more users, or raise epsilon."
         )
     rng, ended = np.random.default_rng(seed), [(word + _END)[:length] for word in words]
     found, complete = {""}, []

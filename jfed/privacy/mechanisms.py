@@ -159,7 +159,9 @@ def calibrated(budget: Budget, work: ClientWork, size: np.ndarray, run: Run) -> 
       The mechanism, and the noise that it leaves in the model.
     """
     num_clients, cohort = run.num_clients, run.cohort
-    _validate.within("mechanism", "cohort", cohort, 1, num_clients, "there are no more clients")
+    _validate.within(
+        "mechanism", "cohort", cohort, 1, num_clients, "a round cannot have more clients than the population"
+    )
     units = int(np.sum(size)) if budget.kind == "example" else num_clients
     budget = _without_default_norm(budget)._replace(delta=budget.delta or min(_DELTA, units**-1.1))
     sampler = sampling.full(steps=work.steps) if cohort == num_clients else _cyclic(cohort, work.steps)
@@ -309,7 +311,10 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
     assert budget.delta is not None and budget.clip is not None
     delta, marks = budget.delta, _marks.of(work.steps).local_steps
     if marks.batch_size is None or work.remake is None:
-        raise ValueError("privacy=example: DP-SGD needs local steps on batches; make the work with local.sgd.")
+        raise ValueError(
+            "privacy=example: DP-SGD needs local steps on mini-batches, which this work does not take. Make the work "
+            "with local.sgd."
+        )
     if marks.batching is not None:
         raise ValueError("privacy=example: DP-SGD draws its own batches. Leave out drop_last, shuffle and batches.")
     batch_size, is_poisson = marks.batch_size, budget.sampling and marks.shuffles

@@ -61,7 +61,9 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
     >>> work = local.full_batch(lambda w, x, key: (w - x) ** 2 / 2, optax.sgd(0.5))
     >>> fedavg = algorithms.fedavg(work, uplink=compress.quantize(4), summed_as=secure_aggregation(fewest=1000))
     """
-    _validate.whole_number("secure_aggregation", "fewest", fewest, "the sum of one update would show it", low=2)
+    _validate.whole_number(
+        "secure_aggregation", "fewest", fewest, "the sum of one update would reveal that update to the server", low=2
+    )
     _validate.flags("secure_aggregation", masks=masks)
     fine, masking = summing.fixed_point(largest=largest), summing.masks() if masks else None
     coarse = summing.fixed_point(largest=_WIDER * largest)
@@ -75,7 +77,7 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
         if _most(clients) < fewest:
             raise ValueError(
                 f"secure_aggregation(fewest={fewest}): a round has at most {_most(clients)} updates, so every sum "
-                "would be discarded. Lower it, or take more clients in a round."
+                "would be discarded. Lower `fewest`, or sample more clients in a round."
             )
         weights = jnp.where(jnp.isfinite(clients.weight) & (clients.weight > 0), clients.weight, 0.0)
         return {
@@ -233,8 +235,8 @@ def _rounded_within_norm(array: OnGrid, shared: Shared, key: jax.Array) -> tuple
     longest, levels = _steps_in_norm(rotated.size, array.bits), levels_of(array.bits)
     if array.bits < 3:
         raise ValueError(
-            f"quantize({array.bits}): under differential privacy, rounding would take the whole clipping norm. Give "
-            "it at least 3 bits."
+            f"quantize({array.bits}): under differential privacy, the rounding error of so few bits would use up the "
+            "whole clipping norm. Quantise to at least 3 bits."
         )
     in_steps = rotated * discrete._steps(longest, rotated.size)
     (whole,) = discrete._rounded([jnp.clip(in_steps, -levels, levels)], key, longest)

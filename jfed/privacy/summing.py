@@ -37,11 +37,17 @@ def chain(*parts: Summation) -> Summation:
     adds noise.
     """
     if not parts:
-        raise ValueError("chain(): give at least one summation, such as privacy.secure_sum().")
+        raise ValueError("chain(): it got no arguments. Pass at least one summation, such as privacy.secure_sum().")
     if any(before.by_clients and not after.by_clients for before, after in itertools.pairwise(parts)):
-        raise ValueError("chain(...): a summation of messages follows one of codes; put gaussian and correlated first.")
+        raise ValueError(
+            "chain(...): a summation that needs float updates comes after one that encodes them as integers, such as "
+            "secure_sum. Reorder the chain to put gaussian and correlated first."
+        )
     if protection_of(parts[-1]).fewest and len(parts) > 1 and not protection_of(parts[0]).scale:
-        raise ValueError("chain(...): secure_aggregation follows only the noise of a privacy budget; take secure_sum.")
+        raise ValueError(
+            "chain(...): secure_aggregation can follow only the noise that privacy.mechanism makes from a privacy "
+            "budget. In your own chain, use privacy.secure_sum() instead."
+        )
 
     def seen_by(clients: Cohort) -> list[Cohort]:
         """The clients as each part sees them; after a part that weighs clients alike, their weights are 1."""
@@ -144,7 +150,10 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
         message = _unrounded.refused("fixed_point", message)
         leaves = jax.tree.leaves(message)
         if not all(jnp.issubdtype(x.dtype, jnp.floating) for x in leaves):
-            raise ValueError("fixed_point(): the message holds integers already; follow discrete_gaussian by masks().")
+            raise ValueError(
+                "fixed_point(): the message contains integers already, as after discrete_gaussian. In the chain, "
+                "follow discrete_gaussian by masks() instead of fixed_point() or secure_sum()."
+            )
 
         def rounded(x: jax.Array) -> jax.Array:
             return jnp.round(x).astype(jnp.int32).astype(jnp.uint32)
@@ -214,7 +223,7 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         sweep whose settings share a round's clients.
     """
     for name, rate in (("corrupt", corrupt), ("dropout", dropout)):
-        _validate.has_value("masks", name, rate, "Give a Python float; it changes no bit of the sum")
+        _validate.has_value("masks", name, rate, "Pass a Python float; its value does not affect the sum")
     _validate.within("masks", "corrupt", corrupt, 0.0, 1.0, "0.05 is usual")
     _validate.within("masks", "dropout", dropout, 0.0, 1.0, "0.05 is usual")
 
@@ -230,15 +239,17 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         if isinstance(shared, _secrets.Deployed):  # nodes add masks of their own
             if max(corrupt, dropout) >= 0.5:
                 raise ValueError(
-                    f"masks(corrupt={corrupt}, dropout={dropout}): between real machines, a majority of the nodes "
-                    "restores a secret; give rates below 0.5."
+                    f"masks(corrupt={corrupt}, dropout={dropout}): in a deployment, any majority of the nodes can "
+                    "restore a secret, so most nodes must be honest and stay online. For both corrupt and dropout, "
+                    "give rates below 0.5."
                 )
             return {}
         count = clients.ids.shape[0]
         if count > _MOST:
             raise ValueError(
-                f"masks: the round has {count} clients, and secure aggregation is simulated for up to {_MOST}; sample "
-                "fewer, or leave out the masks, which change no bit of the model: fixed_point() for secure_sum()."
+                f"masks: the round has {count} clients, but secure aggregation is simulated only for up to {_MOST}. "
+                "Sample fewer clients, or replace secure_sum() by fixed_point(), which gives the same model without "
+                "masks."
             )
         planned = sizes(max(count, 2))
         shapes = _no_masks(count, planned.neighbours + 1) | {"round": np.int32(0)}
@@ -311,7 +322,10 @@ def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
     begun = _IN_FLIGHT.pop(int(number), None)
     if np.any(who >= 0):
         if begun is None:
-            raise ValueError("secure aggregation: keys serve one sum, and several runs share them; run one at a time.")
+            raise ValueError(
+                "secure aggregation: several runs computed together, as under jax.vmap, would share keys that are "
+                "valid for only one sum. Start the runs one at a time."
+            )
         _check_several(who)
         server, states, slots = begun
         reported = [i for i in states if who[slots[i]] >= 0]
@@ -326,4 +340,7 @@ def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
 
 def _check_several(who: np.ndarray) -> None:
     if len(np.unique(who[who >= 0])) == 1:
-        raise ValueError("secure aggregation: one client alone takes part, and the sum would be its update.")
+        raise ValueError(
+            "secure aggregation: one client alone takes part in this round, so the sum would reveal its update. Sample "
+            "more clients, so that at least two report in every round."
+        )

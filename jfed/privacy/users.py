@@ -45,7 +45,9 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
     counts as zeros, since the server would notice its absence.
     """
     _validate.positive("local_gaussian", "clip", clip, "0.1 to 1 is usual")
-    _validate.at_least_zero("local_gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
+    _validate.at_least_zero(
+        "local_gaussian", "noise", noise, "privacy.noise_for computes the noise for a target epsilon"
+    )
 
     def update_fn(
         updates: Tree, state: Tree, params: Tree = None, *, key: jax.Array | None = None, **extra: Any
@@ -53,8 +55,8 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
         del params, extra
         if key is None:
             raise ValueError(
-                "local_gaussian(...).update(key=None): its noise needs a key. Pass key=, a secret one that is new for "
-                "each client and step."
+                "local_gaussian(...).update(key=None): it needs a random key to draw the noise. Pass key=, with a "
+                "secret key that is new for each client and step."
             )
         clipped, length = clip_to("local_gaussian", updates, clip)
         clipped = tree.select(jnp.isfinite(length), clipped, tree.zeros(clipped))
@@ -104,11 +106,16 @@ def gaussian(*, clip: float | AdaptiveClip, noise: float, clients: float) -> Sum
     >>> fedavg = algorithms.fedavg(work, summed_as=gaussian(clip=0.3, noise=1.0, clients=100))
     >>> sampler = sampling.poisson(0.01, capacity=150, steps=work.steps)  # of 10,000 clients
     """
-    _validate.at_least_zero("gaussian", "noise", noise, "privacy.noise_for computes it from epsilon")
+    _validate.at_least_zero("gaussian", "noise", noise, "privacy.noise_for computes the noise for a target epsilon")
     _validate.positive("gaussian", "clients", clients, "it is the expected number of clients in a round")
     adaptive = clip if isinstance(clip, AdaptiveClip) else None
     if adaptive is None:
-        _validate.positive("gaussian", "clip", clip, "privacy.AdaptiveClip() finds one")
+        _validate.positive(
+            "gaussian",
+            "clip",
+            clip,
+            "alternatively, pass privacy.AdaptiveClip() to adapt the clipping norm during training",
+        )
         share_noise, on_updates = 0.0, noise
     else:
         _validate.positive("AdaptiveClip", "start", adaptive.start, "0.1 is usual")
@@ -184,13 +191,13 @@ def clip_to(where: str, update: Tree, norm: jax.Array | float) -> tuple[Tree, ja
     """
     if tree.has_running(update):
         raise ValueError(
-            f"{where}(...): this model keeps running statistics, which clipping would mix with its weights; take a "
-            "model that normalises by groups or layers."
+            f"{where}(...): this model keeps running statistics (BatchNorm), which would be clipped together with its "
+            "weights. Use a model with GroupNorm or LayerNorm."
         )
     if not all(jnp.issubdtype(x.dtype, jnp.floating) for x in jax.tree.leaves(update)):
         raise ValueError(
-            f"{where}(...): the update holds integers, such as the codes of a compressor; put the noise before it, as "
-            "in optax.chain(privacy.local_gaussian(...), compress.quantize(8))."
+            f"{where}(...): the update contains integers, as it does after a compressor, and these cannot be clipped. "
+            "Put the noise before the compressor, as in optax.chain(privacy.local_gaussian(...), compress.quantize(8))."
         )
     update = tree.wide(update)
     length = _tangents.root(optax.tree.norm(update, squared=True))
@@ -222,7 +229,8 @@ def _share_noise(clip: AdaptiveClip, noise: float, clients: float) -> float:
     if _validate.is_concrete(noise) and noise and noise >= 2 * chosen:
         raise ValueError(
             f"gaussian(noise={noise}, clip=AdaptiveClip(share_noise={chosen:g})): share_noise must be above half of "
-            f"noise, {noise / 2:g}, or nothing of the budget is left for the updates; raise it, or fix the clip."
+            f"noise, {noise / 2:g}, or adaptive clipping uses up the whole privacy budget. Raise share_noise, or give "
+            "a fixed number as clip."
         )
     return chosen or 1.0  # 0 only if `noise` is, too
 
@@ -247,10 +255,21 @@ def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart:
       A `Summation` to pass as a method's `summed_as`, or to `chain`.
     """
     _validate.positive("correlated", "clip", clip, "0.1 to 1 is usual")
-    _validate.at_least_zero("correlated", "noise", noise, "privacy.noise_for(epsilon, rounds=1, ...) computes it")
+    _validate.at_least_zero(
+        "correlated",
+        "noise",
+        noise,
+        "privacy.noise_for(epsilon, rounds=1, ...) computes the noise for a target epsilon",
+    )
     _validate.positive("correlated", "clients", clients, "it is the number of clients in a round")
     _validate.at_least_one("correlated", "rounds", rounds, "it is the number of rounds of the run")
-    _validate.at_least_one("correlated", "apart", apart, "sampling.in_turns keeps ceil(N / clients)")
+    _validate.at_least_one(
+        "correlated",
+        "apart",
+        apart,
+        "it is the least number of rounds between two turns of a client, ceil(population size / clients) for "
+        "sampling.in_turns",
+    )
     _validate.at_least_one("correlated", "bands", bands, "16 is usual, and 1 makes the noise independent")
     spread = sensitivity(rounds, apart, bands, rounds)
     with _on_host():

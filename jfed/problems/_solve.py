@@ -69,7 +69,10 @@ def minimised(
             length /= 2
         x = x - length * step
     if decrement > rounding:
-        what = f"problem: f* is uncertain, since Newton's method still gains {decrement:.1e} after {_STEPS} steps"
+        what = (
+            f"problem: the optimal value f* may be inaccurate, since Newton's method has not converged after {_STEPS} "
+            f"steps (its decrement is still {decrement:.1e})"
+        )
         messages.warn(messages.DoubtfulData, what, "Give a larger penalty, or standardise the features")
     return x, at(x)[0]
 

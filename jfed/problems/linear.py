@@ -66,7 +66,10 @@ def logistic(
     a, y = _arrays("logistic", clients, features)
     if condition is not None:
         if penalty is not None or not condition > 1:
-            raise ValueError(f"logistic(condition={condition}): give a number above 1, such as 1e4, and no penalty.")
+            raise ValueError(
+                f"logistic(condition={condition}): the condition number must be above 1, and it determines the "
+                "penalty. Give a number such as 1e4, and leave out `penalty`."
+            )
         penalty = LOGISTIC.most * _solve.largest_eigenvalue(a, weights_of(clients)) / (condition - 1)
     name = "logistic regression with an L2 penalty"
     return _problem(name, clients, a, _signs("logistic", y), LOGISTIC, L2, 1e-3 if penalty is None else penalty)
@@ -97,10 +100,14 @@ def _arrays(where: str, clients: Population, features: Any) -> tuple[Any, np.nda
     examples, leaf = clients.examples, "x" if features is None else "row"
     if not isinstance(examples, Mapping) or not {leaf, "y"} <= examples.keys() or np.ndim(examples["y"]) != 1:
         raise ValueError(
-            f"{where}(clients): the examples must be a dict with {leaf!r} and with labels 'y' of one axis."
+            f"{where}(clients): the examples must be a dict with the keys {leaf!r} and 'y', where 'y' is a vector with "
+            "one label for each example."
         )
     if np.min(clients.size) == 0:
-        raise ValueError(f"{where}(clients): client {np.argmin(clients.size)} has no examples. Take fewer clients.")
+        raise ValueError(
+            f"{where}(clients): client {np.argmin(clients.size)} has no examples. Split the data among fewer clients, "
+            "so that each has at least one example."
+        )
     y = np.asarray(examples["y"], np.float64)
     if features is None:
         _validate.one_input(f"{where}(clients)", examples["x"])
@@ -109,7 +116,10 @@ def _arrays(where: str, clients: Population, features: Any) -> tuple[Any, np.nda
         a = csr_array(features, dtype=np.float64)[np.asarray(examples["row"])]
     numbers, size = a.data if issparse(a) else a, len(y) * a.shape[1]
     if not (np.isfinite(numbers).all() and np.isfinite(y).all() and numbers.any()):
-        raise ValueError(f"{where}(clients): a value is not finite, or all features are 0. Fill the missing values.")
+        raise ValueError(
+            f"{where}(clients): the data contain a value that is not finite, or all features are 0. Fill in the "
+            "missing values, and include at least one nonzero feature."
+        )
     if size > (_LARGE if _machine.on_accelerator() else _SMALL) and np.count_nonzero(numbers) <= _SPARSE * size:
         return csr_array(a), y
     return a.toarray() if issparse(a) else a, y
@@ -118,7 +128,10 @@ def _arrays(where: str, clients: Population, features: Any) -> tuple[Any, np.nda
 def _signs(where: str, y: np.ndarray) -> np.ndarray:
     labels = np.unique(y)
     if len(labels) != 2:
-        raise ValueError(f"{where}(clients): it needs two different labels, and has {len(labels)}. Take least_squares.")
+        raise ValueError(
+            f"{where}(clients): binary classification needs data with two different labels, and these have "
+            f"{len(labels)}. Reduce the labels to two classes, or use problems.least_squares."
+        )
     return np.where(y == labels[1], 1.0, -1.0)
 
 
@@ -154,12 +167,17 @@ def _inputs(a: Any) -> tuple[dict[str, np.ndarray], Callable[[jax.Array, Tree], 
         return {"x": a}, lambda x, batch: jnp.matmul(batch["x"], x, precision="highest")
     a.check_format()
     if a.nnz >= 2**31:
-        raise ValueError(f"problem: {a.nnz:,} nonzeros are more than int32 can index. Take fewer examples.")
+        raise ValueError(
+            f"problem: the features have {a.nnz:,} nonzeros, more than int32 can index. Use fewer examples."
+        )
     matrix = sparse.Matrix(a.indptr.astype(np.int32), a.indices.astype(np.int32), a.data)
 
     def predictions(x: jax.Array, batch: Tree) -> jax.Array:
         if x.shape != a.shape[1:]:
-            raise ValueError(f"problem.loss(x of shape {x.shape}): it has {a.shape[1]} features. Take problem.init().")
+            raise ValueError(
+                f"problem.loss(x of shape {x.shape}): x must be a vector with one weight for each of the {a.shape[1]} "
+                "features. Use problem.init() as the initial parameters."
+            )
         return sparse.product(matrix, batch["row"], x)
 
     return {"row": np.arange(a.shape[0], dtype=np.int32)}, predictions

@@ -47,8 +47,8 @@ def quadratics(
     n, d = num_clients, dimension
     if not (_validate.is_whole(n, 2) and _validate.is_whole(d, 2)) or 64 * n * d * d > _machine.host_memory():
         raise ValueError(
-            f"quadratics(num_clients={n}, dimension={d}): both must be whole numbers from 2, and the Hessians must fit "
-            "in memory. Give 100 and 20, for example."
+            f"quadratics(num_clients={n}, dimension={d}): both must be whole numbers of at least 2, and small enough "
+            "for all clients' Hessians to fit in memory. Try num_clients=100 and dimension=20."
         )
     random = np.random.RandomState(seed)  # numpy never changes this stream
     spectrum = np.diag(np.geomspace(1 / condition, 1, d))

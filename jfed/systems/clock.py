@@ -103,13 +103,13 @@ def clocked(
     Raises:
       ValueError: in a round, if the method has no traffic, or is a decentralised one with a clock of its own.
     """
-    _validate.at_least_one("clocked", "batch_size", batch_size, "give that of local.sgd")
+    _validate.at_least_one("clocked", "batch_size", batch_size, "use the same batch size as in local.sgd")
     if first is not None:
-        _validate.at_least_one("clocked", "first", first, "leave it out to wait for all")
+        _validate.at_least_one("clocked", "first", first, "leave it out to wait for all clients")
     if deadline is not None:
-        _validate.positive("clocked", "deadline", deadline, "leave it out to wait for all")
+        _validate.positive("clocked", "deadline", deadline, "leave it out to wait for all clients")
     for name, value in {"begins": begins, "network": network, "server": server}.items():
-        _validate.at_least_zero("clocked", name, value, "leave it out for the usual value")
+        _validate.at_least_zero("clocked", name, value, "leave it out to use the default")
     if unfinished not in ("lost", "sent"):
         raise ValueError(f'clocked(unfinished={unfinished!r}): choose "lost" or "sent".')
 
@@ -119,11 +119,17 @@ def clocked(
     if declaration.is_asynchronous:
         if first is not None or selection is not None:
             name = "selection" if first is None else "first"
-            raise ValueError(f"clocked({name}=...): {declaration.name} steps when its buffer is full. Leave it out.")
+            raise ValueError(
+                f"clocked({name}=...): {declaration.name} is asynchronous and steps when its buffer is full, so "
+                f"`{name}` does not apply. Leave it out."
+            )
         return _with_clock(algorithm, declaration, _asynchronous(algorithm, rules), begins)
     if declaration.in_python:
         if selection is not None:
-            raise ValueError(f"clocked(selection=...): {declaration.name} selects its clients in Python. Leave it out.")
+            raise ValueError(
+                f"clocked(selection=...): {declaration.name} selects clients in its own Python round, so `selection` "
+                "does not apply. Leave it out."
+            )
         one_round = _by_exchange(algorithm, functools.partial(clocked, first=first, **rules._asdict()))
         return _with_clock(algorithm, declaration, one_round, begins)
     polls = selection is not None and selection.polls
@@ -147,8 +153,9 @@ def clocked(
         predicted = algorithm.round(state.method, cohort, key)[1]
         if "traffic" not in predicted or "seconds" in predicted:
             raise ValueError(
-                "clocked(algorithm): it has a clock of its own, or counts no bytes. Leave out the fleet; a method with "
-                "a `duration` takes the devices' times as `systems.duration(fleet, ...)`."
+                "clocked(algorithm): the method has a clock of its own, or does not count its bytes. Leave out the "
+                "fleet; if the method has an argument `duration`, pass duration=systems.duration(fleet, ...) to use "
+                "the devices' times."
             )
         _validate.no_auction("clocked", predicted)
         _validate.new_metrics("clocked", predicted, "late", "interrupted", "partial", "joules")
@@ -315,7 +322,7 @@ def duration(fleet: Fleet, *, batch_size: int, down: float, up: float) -> Callab
     Returns:
       `(key, cohort) -> [C]` seconds, a duration of `jfed.availability`.
     """
-    _validate.at_least_one("duration", "batch_size", batch_size, "give that of local.sgd")
+    _validate.at_least_one("duration", "batch_size", batch_size, "use the same batch size as in local.sgd")
 
     def seconds(key: jax.Array, cohort: Cohort) -> jax.Array:
         traffic = Traffic(cohort.ids, *(jnp.full(cohort.ids.shape, x) for x in (up, down)))

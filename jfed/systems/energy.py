@@ -70,7 +70,10 @@ def carbon(joules: float, country: str = "world") -> float:
     330
     """
     if country not in GRAMS:
-        raise ValueError(f"carbon(country={country!r}): choose from {', '.join(GRAMS)}, or multiply by your own.")
+        raise ValueError(
+            f"carbon(country={country!r}): jfed has no carbon intensity for this country; choose from "
+            f"{', '.join(GRAMS)}. For another country, multiply joules / 3.6e6 by its grams of CO2 per kWh."
+        )
     return joules / 3.6e6 * GRAMS[country]
 
 
@@ -99,7 +102,10 @@ def measured(country: str = "USA", **options: Any) -> Iterator[Measurement]:
     codecarbon = _machine.optional("codecarbon", "energy")
     known = _machine.optional("codecarbon.input", "energy").DataSource().get_global_energy_mix_data()
     if country not in known:
-        raise ValueError(f"measured(country={country!r}): give a code of three letters, such as DEU, IND or USA.")
+        raise ValueError(
+            f"measured(country={country!r}): CodeCarbon does not know this country. Give a three-letter ISO code, such "
+            "as DEU, IND or USA."
+        )
     quiet = {"output_methods": [], "log_level": "error", "allow_multiple_runs": True}
     tracker = codecarbon.OfflineEmissionsTracker(country_iso_code=country, **(quiet | options))
     used = Measurement()
@@ -160,11 +166,17 @@ def step(
     >>> round(cost.seconds, 3), cost.joules.computing.tolist(), cost.joules.radio.tolist()
     (8.0, [5.0, 5.0, 5.0, 10.0], [6.0, 6.0, 6.0, 6.0])
     """
-    _validate.at_least_zero("step", "latency", latency, "50e-6 is usual between servers, 0.05 between phones")
-    _validate.at_least_zero("step", "network", network, "leave it out for devices in one place")
-    _validate.at_least_zero("step", "examples", float(np.min(examples)), "give those of each device")
+    _validate.at_least_zero(
+        "step", "latency", latency, "it is in seconds, usually 50e-6 between servers and 0.05 between phones"
+    )
+    _validate.at_least_zero(
+        "step", "network", network, "it is in joules per byte, and can be left out for devices in one place"
+    )
+    _validate.at_least_zero(
+        "step", "examples", float(np.min(examples)), "give the number of examples that each device trains on"
+    )
     if computing is not None:
-        _validate.at_least_zero("step", "computing", computing, "leave it out for the time of the slowest device")
+        _validate.at_least_zero("step", "computing", computing, "leave it out to use the time of the slowest device")
     n = sends.sent.size
     values = {name: _of_all(fleet, name, n) for name in Fleet._fields}
     own = np.broadcast_to(np.asarray(examples, float), (n,)) * values["seconds"]
@@ -186,5 +198,8 @@ def _of_all(fleet: Fleet, name: str, num_devices: int) -> np.ndarray:
     """A number of each device, [n]."""
     values = np.asarray(getattr(fleet, name), float)
     if values.shape not in ((), (num_devices,)):
-        raise ValueError(f"fleet.{name} has shape {values.shape}; give one number, or one for each of {num_devices}.")
+        raise ValueError(
+            f"fleet.{name} has shape {values.shape}, but there are {num_devices} devices. Give one number for each "
+            "device, or a single number for all."
+        )
     return np.broadcast_to(values, (num_devices,))

@@ -87,7 +87,8 @@ def devices(
             lowest = np.min(np.asarray(value, float), initial=np.inf)
             if not (lowest > 0 if name in ("down", "up") else lowest >= 0):
                 raise ValueError(
-                    f"devices({name}): the lowest is {lowest:g}; it must be at least 0, and a rate above 0."
+                    f"devices({name}): its lowest value is {lowest:g}, which is too low. Use values above 0 "
+                    "for the bandwidths `down` and `up`, and of at least 0 for the other arguments."
                 )
     return Fleet(*(jnp.asarray(x, jnp.float32) for x in given))
 
@@ -112,7 +113,9 @@ def phones(key: jax.Array, num_clients: int, *, work: float = 1.0) -> Fleet:
     True
     """
     _validate.at_least_one("phones", "num_clients", num_clients, "it is the number of clients in the population")
-    _validate.positive("phones", "work", work, "1 is a small image model")
+    _validate.positive(
+        "phones", "work", work, "it is the computation per example relative to a small image model, such as MobileNetV2"
+    )
     draw = functools.partial(jax.random.normal, shape=(2,), dtype=jnp.float32)
     speed, rate = jax.jit(_keys.of_each, static_argnums=0)(draw, key, jnp.arange(num_clients)).T
     forward = 0.041 * jnp.exp(speed * jnp.where(speed < 0, 0.52, 1.13))
@@ -137,8 +140,10 @@ def servers(num_devices: int, *, work: float = 1.0) -> Fleet:
 
     `work` is that of `phones`, whose models are about as large.
     """
-    _validate.at_least_one("servers", "num_devices", num_devices, "1 trains centrally")
-    _validate.positive("servers", "work", work, "1 is a small image model")
+    _validate.at_least_one(
+        "servers", "num_devices", num_devices, "it is the number of servers, and 1 means centralised training"
+    )
+    _validate.positive("servers", "work", work, "it is the computation per example relative to a small image model")
     one = devices(seconds=work / 1557, down=1.25e9, up=1.25e9, watts=300.0, receiving=10.0, sending=10.0)
     return Fleet(*(jnp.full(num_devices, x) for x in one))
 
@@ -151,7 +156,10 @@ def join_fleets(*fleets: Fleet) -> Fleet:
     """
     size = [fleet.seconds.shape for fleet in fleets]
     if () in size:
-        raise ValueError("join_fleets(fleets): a fleet of scalars has no number of devices; give seconds as [N].")
+        raise ValueError(
+            "join_fleets(fleets): a fleet whose `seconds` is a single number has no number of devices. Give each fleet "
+            "one value for each device, as in devices(seconds=[1.0, 2.0])."
+        )
     each = (Fleet(*(jnp.broadcast_to(x, n) for x in fleet)) for fleet, n in zip(fleets, size, strict=True))
     return Fleet(*map(jnp.concatenate, zip(*each, strict=True)))
 
@@ -206,17 +214,35 @@ def charging(
     >>> bool(at_night > 10 * at_noon)
     True
     """
-    _validate.within("charging", "share", share, 0.0, 1.0, "0.08 is measured")
-    _validate.at_least_zero("charging", "peak", peak, "1.87 is measured")
-    _validate.within("charging", "best", best, 0.0, 24.0, "3 is at night")
-    _validate.at_least_one("charging", "hold", hold, "6 are three hours")
-    _validate.within("charging", "restless", restless, 0.0, 1.0, "0.25 is measured")
+    _validate.within(
+        "charging",
+        "share",
+        share,
+        0.0,
+        1.0,
+        "it is the fraction of the time that a phone is available, about 0.08 in measurements",
+    )
+    _validate.at_least_zero(
+        "charging", "peak", peak, "it sets how much availability varies over a day, and measurements give 1.87"
+    )
+    _validate.within(
+        "charging", "best", best, 0.0, 24.0, "it is the hour of the day at which most phones are available, such as 3"
+    )
+    _validate.at_least_one("charging", "hold", hold, "it is counted in half-hours, so 6 means three hours")
+    _validate.within(
+        "charging",
+        "restless",
+        restless,
+        0.0,
+        1.0,
+        "it is the fraction of phones whose availability changes every half-hour, about 0.25 in measurements",
+    )
     level = share / float(np.i0(peak))
     if level * np.exp(peak) > 1:
         most = float(np.i0(peak) / np.exp(peak))
         raise ValueError(
-            f"charging(share={share}, peak={peak}): at the best hour more than all would be available; "
-            f"take a share of at most {most:.2f}, or a lower peak."
+            f"charging(share={share}, peak={peak}): at the best hour, more than 100% of the phones would be available. "
+            f"Use a share of at most {most:.2f}, or a lower peak."
         )
 
     def available(ids: jax.Array, seconds: jax.Array) -> jax.Array:

@@ -44,19 +44,24 @@ def inviting(algorithm: Algorithm, cohort_size: int, *, num_clients: int, apart:
     Returns:
       The method, whose state is an `InvitingState`.
     """
-    _validate.at_least_one("inviting", "cohort_size", cohort_size, "a good start is 1.3 times the updates needed")
+    _validate.at_least_one(
+        "inviting", "cohort_size", cohort_size, "a good start is 1.3 times the number of updates that a round needs"
+    )
     _validate.at_least_one("inviting", "apart", apart, "1 lets a client take part in every round")
     declaration = _declaration.of(algorithm)
     if declaration.clock is None:
-        raise ValueError("inviting(algorithm): it has no simulated devices. Give systems.clocked(algorithm, ...).")
+        raise ValueError(
+            "inviting(algorithm): the method has no simulated devices. Wrap it first, as in "
+            "inviting(systems.clocked(algorithm, ...), ...)."
+        )
     available = declaration.clock["available"] or (lambda ids, seconds: jnp.ones(ids.shape, bool))
 
     @jax.jit
     def invited(now: jax.Array, resting: Tree, offered: Cohort, key: jax.Array) -> tuple[jax.Array, Tree, Cohort]:
         if len(offered.ids) < cohort_size:
             raise ValueError(
-                f"inviting(cohort_size={cohort_size}): the sampler offers {len(offered.ids)} clients. Invite fewer, or "
-                "take sampling.full."
+                f"inviting(cohort_size={cohort_size}): the sampler offers only {len(offered.ids)} clients to invite. "
+                "Lower cohort_size, or use sampling.full as the sampler."
             )
         willing = present(offered) & (apart == 1 or tree.take(resting, offered.ids) == 0)
         now = _when_enough(lambda moment: jnp.sum(willing & available(offered.ids, moment)), now, cohort_size)

@@ -71,7 +71,10 @@ def losses_of(work: ClientWork) -> Losses:
     """The loss of each client at the global model, by a pass over its examples."""
     check_examples("losses_of", work, "it looks at all examples of a client at once")
     if work.whole is None:
-        raise ValueError("losses_of(work): this work does not say its loss over all examples; make it with local.sgd.")
+        raise ValueError(
+            "losses_of(work): the work has no `whole` function to compute the loss over all examples of a client. Make "
+            "the work with local.sgd."
+        )
     whole = work.whole
 
     def losses(params: Tree, cohort: Cohort, key: jax.Array) -> jax.Array:
@@ -97,7 +100,12 @@ def power_of_choice(count: int, losses: Losses) -> Selection:
     The paper draws the clients offered by size and averages those chosen with equal weights: take
     `sampling.distinct_by_size`.
     """
-    _validate.at_least_one("power_of_choice", "count", count, "sample twice as many or more")
+    _validate.at_least_one(
+        "power_of_choice",
+        "count",
+        count,
+        "it is the number of clients to select, and the sampler should draw at least twice as many",
+    )
     return _stateless(lambda o: _highest(losses(o.params, o.cohort, o.key), o.there, count), polls=True)
 
 
@@ -107,7 +115,9 @@ def tiers(count: int, *, speeds: int = 5) -> Selection:
 
     The clients offered are divided anew in each round; `tifl` divides the population.
     """
-    _validate.at_least_one("tiers", "count", count, "sample five times as many")
+    _validate.at_least_one(
+        "tiers", "count", count, "it is the number of clients to select, and the sampler should draw five times as many"
+    )
     _validate.at_least_one("tiers", "speeds", speeds, "5 is usual")
 
     def choose(offer: Offer) -> jax.Array:
@@ -153,13 +163,16 @@ def tifl(
     Returns:
       A `Selection` for `clocked(selection=...)`.
     """
-    _validate.at_least_one("tifl", "count", count, "sample five times as many")
+    _validate.at_least_one(
+        "tifl", "count", count, "it is the number of clients to select, and the sampler should draw five times as many"
+    )
     _validate.at_least_one("tifl", "num_clients", num_clients, "it is the number of clients in the population")
     _validate.at_least_one("tifl", "speeds", speeds, "5 is usual")
-    _validate.at_least_one("tifl", "every", every, "10 is a start")
+    _validate.at_least_one("tifl", "every", every, "10 is a good start")
     if np.shape(credits) not in ((), (speeds,)) or not all(map(_validate.is_whole, np.ravel(credits))):
         raise ValueError(
-            f"tifl(credits={_validate.shown(credits)}): give a number of rounds, or one for each of {speeds} tiers."
+            f"tifl(credits={_validate.shown(credits)}): it must be the number of rounds in which a tier may be chosen. "
+            f"Give one whole number for all tiers, or one for each of {speeds} tiers."
         )
 
     def init() -> _Tiers:
@@ -206,7 +219,7 @@ def _of_one_tier(offer: Offer, members: jax.Array, shares: jax.Array, count: int
 @_origins.recorded
 def in_time(seconds: float) -> Selection:
     """Takes all clients that would be back in time, if each sends on a channel of its own."""
-    _validate.positive("in_time", "seconds", seconds, "270 is FLASH's deadline")
+    _validate.positive("in_time", "seconds", seconds, "the FLASH benchmark uses a deadline of 270 seconds")
     return _stateless(lambda offer: offer.there & (offer.seconds <= seconds), compares="")
 
 
@@ -217,7 +230,7 @@ def fedcs(seconds: float) -> Selection:
     Adds one client after another, always the one that lengthens the round least, unless it would end too late. The
     clock lets clients send at the same time, so its rounds end earlier.
     """
-    _validate.positive("fedcs", "seconds", seconds, "270 is FLASH's deadline")
+    _validate.positive("fedcs", "seconds", seconds, "the FLASH benchmark uses a deadline of 270 seconds")
 
     def choose(offer: Offer) -> jax.Array:
         receiving, computing, sending = offer.trip
@@ -271,9 +284,11 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
     Returns:
       A `Selection` for `clocked(selection=...)`.
     """
-    _validate.at_least_one("oort", "count", count, "sample a few times as many")
+    _validate.at_least_one(
+        "oort", "count", count, "it is the number of clients to select, and the sampler should draw a few times as many"
+    )
     _validate.at_least_one("oort", "num_clients", num_clients, "it is the number of clients in the population")
-    _validate.within("oort", "speed", speed, 0.0, 1.0, "0.3 is FedScale's")
+    _validate.within("oort", "speed", speed, 0.0, 1.0, "FedScale uses 0.3")
 
     def init() -> _Known:
         return _Known(jnp.full(num_clients, jnp.nan), jnp.zeros(num_clients, jnp.int32), jnp.int32(0))

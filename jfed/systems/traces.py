@@ -44,8 +44,10 @@ def read_flash(path: str | os.PathLike) -> np.ndarray:
         entries = list(phones.values() if isinstance(phones, dict) else phones)
         spans = [_ready(line[0] for line in re.finditer(r"[^\r\n]+", one["messages"])) for one in entries]
     except _files.MISFIT as error:
-        cure = "each phone needs a text under 'messages'"
-        raise ValueError(f"read_flash({path}): it is no state_traces.json of FLASH ({error}); {cure}.") from None
+        cure = "Pass that file, in which each phone has a string under 'messages'"
+        raise ValueError(
+            f"read_flash({path}): the file is not in the format of FLASH's state_traces.json ({error}). {cure}."
+        ) from None
     return _table("read_flash", path, spans)
 
 
@@ -63,7 +65,10 @@ def read_fedscale(path: str | os.PathLike) -> np.ndarray:
             active, inactive = ([float(moment) for moment in one[name]] for name in ("active", "inactive"))
             spans.append((list(zip(active, inactive, strict=False)), float(one["finish_time"])))
         except _files.MISFIT as error:
-            raise ValueError(f"read_fedscale({path}): it is no client_behave_trace of FedScale ({error}).") from None
+            raise ValueError(
+                f"read_fedscale({path}): the file is not in the format of FedScale's client_behave_trace ({error}). "
+                "Pass that file, in which each client has 'active', 'inactive' and 'finish_time'."
+            ) from None
     return _table("read_fedscale", path, spans)
 
 
@@ -79,7 +84,8 @@ def read_fedscale_devices(path: str | os.PathLike, **others: "Unpack[DeviceOptio
         milliseconds, kilobits = np.asarray(numbers, float).T
     except _files.MISFIT as error:
         raise ValueError(
-            f"read_fedscale_devices({path}): it is no client_device_capacity of FedScale ({error})."
+            f"read_fedscale_devices({path}): the file is not in the format of FedScale's client_device_capacity "
+            f"({error}). Pass that file, in which each client has 'computation' and 'communication'."
         ) from None
     rate = kilobits * 1000 / 8  # its column is in kilobits, not kilobytes
     return devices(seconds=3 * milliseconds / 1000, down=rate, up=rate, **others)
@@ -147,10 +153,15 @@ def _table(where: str, path: Any, spans: list[tuple[list, float]]) -> np.ndarray
     """Spans as half-hours: a phone is available in those whose middle lies in one; shorter traces are repeated."""
     phones, spans = len(spans), [(own, length) for own, length in spans if _DAY * SLOT <= length <= _YEAR * SLOT]
     if not spans:
-        raise ValueError(f"{where}({path}): no phone has a readable trace of a day to a year; check its times.")
+        raise ValueError(
+            f"{where}({path}): no phone has a readable trace that lasts between a day and a year. Pass a file whose "
+            "traces have valid timestamps and cover at least one day."
+        )
     if lost := phones - len(spans):
         messages.warn(
-            messages.Notice, f"{where}({path}): {lost} of {phones} phones have no readable trace of a day to a year"
+            messages.Notice,
+            f"{where}({path}): {lost} of {phones} phones have no readable trace that lasts between a day and a year, "
+            "so they are left out",
         )
     slots = int(max(length for _, length in spans) // (_DAY * SLOT)) * _DAY
     middle = (np.arange(slots) + 0.5) * SLOT
@@ -173,12 +184,12 @@ class _Plain(pickle.Unpickler):
             return _number
         if (module, name) == ("_codecs", "encode"):  # by which Python 3 writes bytes in the protocols of Python 2
             return lambda text, codec: text.encode("latin1")
-        raise pickle.UnpicklingError(f"it asks for {module}.{name}")
+        raise pickle.UnpicklingError(f"it asks for {module}.{name}, which is not loaded for safety")
 
 
 def _number(kind: np.dtype, data: Any = b"") -> float:
     if np.dtype(kind).kind not in "iufb" or not isinstance(data, bytes):
-        raise pickle.UnpicklingError("it holds something else than numbers")
+        raise pickle.UnpicklingError("it contains values other than numbers")
     return float(np.frombuffer(data, kind)[0])
 
 
@@ -187,4 +198,7 @@ def _unpickled(where: str, path: Any) -> list[Any]:
     try:
         return list(_Plain(io.BytesIO(content)).load().values())
     except Exception as error:  # a damaged pickle can raise any error
-        raise ValueError(f"{where}({path}): it is no trace of FedScale ({error}).") from None
+        raise ValueError(
+            f"{where}({path}): the file cannot be read as a pickled trace of FedScale ({error}). Pass FedScale's "
+            "original client_behave_trace or client_device_capacity file."
+        ) from None

@@ -60,14 +60,20 @@ def timeline(
     [23.] [13.  3.] [1 1]
     """
     for name, value in {"steps": steps, "batch_size": batch_size}.items():
-        _validate.at_least_one("timeline", name, value, "give that of the method")
+        _validate.at_least_one("timeline", name, value, "use the same value as the training method")
     for name, seconds in {"latency": latency, "timeout": timeout}.items():
         _validate.at_least_zero("timeline", name, seconds, "it is in seconds")
     completed = np.asarray(completed)
     if completed.ndim != 2 or {np.size(x) for x in (fleet.seconds, fleet.up, fleet.down)} - {1, completed.shape[1]}:
-        raise ValueError(f"timeline(completed of shape {completed.shape}): give [rounds, workers of the fleet].")
+        raise ValueError(
+            f"timeline(completed of shape {completed.shape}): it must have one row for each round and one column for "
+            "each worker of the fleet. Pass the local steps of each worker in each round in that shape."
+        )
     if any(one.needed_after > steps for one in transfers):
-        raise ValueError(f"timeline(steps={steps}): the transfers are those of a longer round; give its steps.")
+        raise ValueError(
+            f"timeline(steps={steps}): the transfers belong to a round with more than {steps} local steps. Pass the "
+            "number of steps for which the transfers were computed."
+        )
     n = completed.shape[1]
     rate = np.broadcast_to(np.minimum(fleet.up, fleet.down), n)
     clock, free, before, rows = np.zeros(n), np.zeros(n), completed[0] > 0, []
@@ -131,8 +137,11 @@ def steps_by_speed(fleet: Fleet, steps: int) -> np.ndarray:
     >>> print(steps_by_speed(devices(seconds=[1.0, 2.0, 3.0]), 30))
     [30 15 10]
     """
-    _validate.at_least_one("steps_by_speed", "steps", steps, "it is the method's H")
+    _validate.at_least_one("steps_by_speed", "steps", steps, "it is the method's number of local steps in a round")
     seconds = np.asarray(fleet.seconds, float)
     if seconds.ndim != 1 or seconds.min() <= 0:
-        raise ValueError("steps_by_speed(fleet): give each worker seconds above 0, as in devices(seconds=[1.0, 2.0]).")
+        raise ValueError(
+            "steps_by_speed(fleet): the fleet needs one value of `seconds` above 0 for each worker. Make it as in "
+            "devices(seconds=[1.0, 2.0])."
+        )
     return np.maximum(steps * seconds.min() / seconds + 1e-4, 1).astype(np.int32)

@@ -59,7 +59,7 @@ def vafl(
     """
     for name, value in seconds.items():
         if not callable(value):
-            _validate.positive("vafl", f"seconds[{name!r}]", value, "1.0 for all is plain training")
+            _validate.positive("vafl", f"seconds[{name!r}]", value, "it is the time that this party takes for a batch")
     optimizer = statistics.beside(_optimizer.transform_of("vafl", "optimizer", optimizer))
 
     senders = [name for name in seconds if name != net.holder]
@@ -111,11 +111,13 @@ def vafl(
         params = jax.tree.map(jnp.asarray, params)
         if odd := seconds.keys() - params["parties"].keys():
             raise ValueError(
-                f"vafl(seconds={sorted(odd)}): the parties are {', '.join(params['parties'])}; name those."
+                f"vafl(seconds={sorted(odd)}): these names are not parties of the network; the parties are "
+                f"{', '.join(params['parties'])}. Use those names as the keys of `seconds`."
             )
         if missing := params["parties"].keys() - seconds.keys() - {net.holder}:
             raise ValueError(
-                f"vafl(seconds): {', '.join(sorted(missing))} has none; give each party that sends a pace."
+                f"vafl(seconds): it has no entry for {', '.join(sorted(missing))}. Give the seconds per batch of every "
+                "party; only the label holder may be left out."
             )
         inner = _optimizer.strongly_typed({name: optimizer.init(part) for name, part in parts(params).items()})
         inner = _keys.with_own_keys(inner, jax.random.key(0))

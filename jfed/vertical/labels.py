@@ -83,7 +83,7 @@ def marvell(power: float, *, steps: int = 10) -> Callable:
     gradients. Each of the `steps` of the search for the best noise narrows it down to an eighth.
     """
     _validate.positive("marvell", "power", power, "1 to 10 is usual")
-    _validate.at_least_one("marvell", "steps", steps, "10 find the best noise up to rounding")
+    _validate.at_least_one("marvell", "steps", steps, "10 steps are enough to find the optimal noise")
 
     def rule(gradients: jax.Array, y: jax.Array, real: jax.Array, key: jax.Array) -> jax.Array:
         y, missing = _labels.two("marvell", y)

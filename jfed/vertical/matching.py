@@ -73,8 +73,8 @@ def blind_again(values: Iterable[bytes], key: bytes) -> list[bytes]:
     if zeros in (twice := _raised("blind_again", points, key)):
         row = twice.index(zeros)
         raise ValueError(
-            f"blind_again(values): value {row}, {values[row]!r:.80}, is no point of an id; give the 32 bytes for each "
-            "id that the other party's blind returned."
+            f"blind_again(values): value {row}, {values[row]!r:.80}, is not a valid blinded id. Pass the values that "
+            "the other party's `blind` returned, unchanged, with 32 bytes for each id."
         )
     return twice
 
@@ -115,23 +115,30 @@ def join_tables(
         ids = _labels.ids(f"join_tables({name})", ids)
         found = {one: i for i, one in enumerate(ids)}
         if len(found) < len(ids) or len(ids) != len(rows):
-            what = "an id occurs twice" if len(found) < len(ids) else f"{len(ids)} ids for {len(rows)} rows"
-            raise ValueError(f"join_tables({name}): {what}; give one id for each row.")
+            what = "an id occurs twice" if len(found) < len(ids) else f"there are {len(ids)} ids for {len(rows)} rows"
+            raise ValueError(f"join_tables({name}): {what}. Give each row exactly one id, and use each id only once.")
         return found
 
     if odd := {"y", "present"} & parties.keys():
-        raise ValueError(f"join_tables({sorted(odd)[0]}): the table has columns of this name; rename the party.")
+        raise ValueError(
+            f"join_tables({sorted(odd)[0]}): a party cannot have this name, because the joined table reserves 'y' and "
+            "'present' for its own columns. Rename the party."
+        )
     people = list(places("labels", *labels))
     if (gaps := _labels.gaps(labels[1])).any():
-        raise ValueError(f"join_tables(labels): row {np.argmax(gaps)} has none; leave the person out, or write -100.")
+        raise ValueError(
+            f"join_tables(labels): row {np.argmax(gaps)} has no label. Remove that row, or give it the label -100, "
+            "which the loss ignores."
+        )
     table: dict[str, Any] = {"y": np.asarray(labels[1]), "present": {}}
     for name, (ids, rows) in parties.items():
         place = places(name, ids, rows)
         present = np.array([one in place for one in people])
         if people and place and not present.any():
             raise ValueError(
-                f"join_tables({name}): none of its ids, such as {next(iter(place))!r}, has a label, as {people[0]!r} "
-                "has; write ids alike, or leave the party out."
+                f"join_tables({name}): none of its ids, such as {next(iter(place))!r}, occurs among the ids of the "
+                f"labels, such as {people[0]!r}. Write the ids in the same format in both tables, or leave out this "
+                "party."
             )
         own = np.zeros((len(people), *np.shape(rows)[1:]), np.asarray(rows).dtype)
         own[present] = np.asarray(rows)[[place[one] for one in people if one in place]]
@@ -146,7 +153,10 @@ def _raised(where: str, items: Sequence[str] | Sequence[bytes], key: bytes) -> l
     """Ids, or points that were received, raised to a secret, on all cores if there are many."""
     _machine.optional("cryptography.hazmat.primitives.asymmetric.x25519", "privacy")
     if not isinstance(key, bytes) or len(key) != 32:
-        raise ValueError(f"{where}(key of type {type(key).__name__}): a secret has 32 bytes; take matching.secret().")
+        raise ValueError(
+            f"{where}(key of type {type(key).__name__}): the key must be a secret of 32 bytes. Make one with "
+            "matching.secret()."
+        )
     if len(items) <= _ALONE:
         return _points.raised(items, key)
 

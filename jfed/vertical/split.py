@@ -58,7 +58,7 @@ def coded(compressor: optax.GradientTransformation) -> Callable:
 
     def rule(x: jax.Array, *rest: jax.Array) -> Tree:
         state = _keys.with_own_keys(transform.init(x), rest[-1])
-        check_no_schedule("coded", state, "Give a fixed fraction")
+        check_no_schedule("coded", state, "Give the compressor a fixed fraction instead of a schedule")
         return transform.update(x, state, x, key=rest[-1], round=jax.random.bits(rest[-1]))[0]
 
     return rule
@@ -175,11 +175,13 @@ def split(
     """
     if not parties or not {"y", "present"}.isdisjoint(parties):
         raise ValueError(
-            f"split(parties={list(parties)}): name at least one party, and none 'y' or 'present': those are labels, "
-            "and who knows an example."
+            f"split(parties={list(parties)}): it needs at least one party, and no party may be named 'y' or 'present'. "
+            "A batch uses those keys for the labels and for which parties have each example, so choose other names."
         )
     if holder is not None and holder not in parties:
-        raise ValueError(f"split(holder={holder!r}): it is none of the parties {', '.join(parties)}.")
+        raise ValueError(
+            f"split(holder={holder!r}): the label holder must be one of the parties. Choose among {', '.join(parties)}."
+        )
     _validate.within("split", "absence", absence, 0.0, 1.0, "0.3 is usual")
     rules = Crossing() if crossing is None else crossing
     places = {name: 3 * i for i, name in enumerate(parties)}
@@ -212,7 +214,10 @@ def split(
         params: Tree, x: Tree, key: jax.Array | None = None, present: Mapping[str, Any] | None = None
     ) -> jax.Array:
         if odd := (present or {}).keys() - parties.keys():
-            raise ValueError(f"apply(present={sorted(odd)}): the parties are {', '.join(parties)}; name one of them.")
+            raise ValueError(
+                f"apply(present={sorted(odd)}): these names are not parties of the network; the parties are "
+                f"{', '.join(parties)}. Use those names as the keys of `present`."
+            )
         values = {name: lower(name, params["parties"][name], x[name], key) for name in parties}
         return upper(params["head"], masked(values, present), key)
 
@@ -295,7 +300,10 @@ def _folded(key: jax.Array | None, number: Any) -> Any:
 def flat_outputs(where: str, values: jax.Array) -> jax.Array:
     """The outputs of a party's network, which must be [B, H]."""
     if values.ndim != 2:
-        raise ValueError(f"{where}: its network returns {list(values.shape)}; flatten the outputs of an example.")
+        raise ValueError(
+            f"{where}: its network returns {list(values.shape)}; flatten the output to the shape [batch, features], as "
+            "with x.reshape(len(x), -1)."
+        )
     return values
 
 
@@ -376,7 +384,10 @@ def same_shape_parties(
     """
     _validate.at_least_one("same_shape_parties", "parties", parties, "it is the number of parties")
     if mesh is not None and parties % (devices := devices_along("same_shape_parties", mesh, "party")):
-        raise ValueError(f"same_shape_parties(parties={parties}): {devices} devices must divide it; take a multiple.")
+        raise ValueError(
+            f"same_shape_parties(parties={parties}): the parties cannot be divided evenly among the {devices} devices "
+            f"of the mesh. Use a multiple of {devices} parties, or a different mesh."
+        )
     rules = Crossing() if crossing is None else crossing
     names = [str(i) for i in range(parties)]
     apart = split(dict.fromkeys(names, network), head, criterion=criterion, crossing=rules)

@@ -49,7 +49,7 @@ def transfer(source: Network, target: Network, *, gamma: float = 0.0) -> Transfe
     >>> net.apply(params, jnp.ones((6, 2)), phi).shape
     (6, 2)
     """
-    _validate.at_least_zero("transfer", "gamma", gamma, "0 aligns no representations")
+    _validate.at_least_zero("transfer", "gamma", gamma, "it weights the alignment loss, and 0 turns that loss off")
 
     def init_fn(key: jax.Array) -> dict:
         keys = jax.random.split(key)

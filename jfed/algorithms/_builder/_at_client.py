@@ -143,12 +143,12 @@ def _wrong_start(method: AtClient, first: Tree, params: Tree) -> str | None:
         return None
     if method.begin is None:
         return (
-            f"{method.where}(down): it sends another tree than the model, and without `begin` clients train all of it. "
-            "Give `begin`, which returns (the parameters to train, the context)."
+            f"{method.where}(down): its result has a different structure than the model, and without `begin` clients "
+            "train all of it. Add a function `begin` that returns (the parameters to train, the context)."
         )
     return (
-        f"{method.where}(begin): its first result is another tree than the model. Return (the parameters to train, the "
-        "context), or give a `loss` and an `up` that take this tree."
+        f"{method.where}(begin): its first result has a different structure than the model's parameters. Return (the "
+        "parameters to train, the context), or write a `loss` and an `up` that accept this structure."
     )
 
 
@@ -245,7 +245,9 @@ def _up(method: AtClient, shared: Shared, client: Client, last: Tree) -> Result:
     before = own_containers(client.memory)
     message, memory = method.up(shared.params, last, shared.extra, client), before
     if method.memory is not None:
-        message, memory = pair(method.where, "up", message, "(the message, the new memory), since it has `memory`")
+        message, memory = pair(
+            method.where, "up", message, "(the message, the new memory), since the method has `memory`"
+        )
         memory = memory if method.nested is None else method.nested(memory, before)
         memory = like_before(method.where, "up", "memory", memory, before)
     if method.of_gradients:
@@ -305,8 +307,9 @@ def _warn_of_pair(where: str, values: tuple) -> None:
     if len(values) == 2 and jnp.issubdtype(getattr(values[1], "dtype", int), jnp.floating):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(loss): it returns a pair, which is read as (total, count), so the second divides the gradient",
-            "To log a term, return (loss, {'name': term}); a count of integers gives no warning",
+            f"{where}(loss): it returns a pair of floats, which is read as (total, count), so the gradient is divided "
+            "by the second value",
+            "To log a term, return (loss, {'name': term}). If the second value is a count, return it as an integer",
         )
 
 

@@ -80,7 +80,8 @@ class Server:
         check_mean(self._method.where, options.get("summed_as"), options.get("normalise_by"))
         if "reports" not in self._given:
             raise ValueError(
-                f"{self._method.where}(select): no client has reported yet; read server.reports in `update`."
+                f"{self._method.where}(select): it reads server.reports, but `select` runs before any client has "
+                "reported. Read server.reports in `update` instead."
             )
         return self._given["reports"]
 
@@ -158,13 +159,14 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
     if method.update is None:
         if compress.nodes(message):
             raise ValueError(
-                f"{method.where}(update=None): `up` compresses its message. Give `update`, which gets the mean."
+                f"{method.where}(update=None): `up` returns a compressed message, which the default server step cannot "
+                "apply. Add a function `update`, which receives the mean message and returns the new model and state."
             )
         if result.sends_model and all(method.options.get(name) is None for name in ("server", "decode")):
             messages.warn(
                 messages.DoubtfulTraining,
-                f"{method.where}(up): it sends the trained model, and without `update` the server subtracts the mean "
-                "message from the global model",
+                f"{method.where}(up): it sends the trained model, but without `update` the server treats the mean "
+                "message as an update and subtracts it from the global model",
                 "Send optax.tree.sub(first, last), or give an `update` that returns the mean as the new model",
             )
         message = like_before(method.where, "up", "model", message, params)
@@ -243,8 +245,8 @@ def server_of(method: AtServer) -> optax.GradientTransformationExtraArgs:
         returned = method.update(mean, *own_containers((params, held.state)), server)
         if type(returned) is not tuple or len(returned) not in (2, 3):
             raise ValueError(
-                f"{method.where}(update): it must return a pair (the new model, the new state), or these and a dict of "
-                "metrics."
+                f"{method.where}(update): it must return a pair (the new model, the new state), or a triple (the new "
+                "model, the new state, a dict of metrics)."
             )
         after = like_before(method.where, "update", "model", returned[0], params)
         state = like_before(method.where, "update", "state", returned[1], held.state)
@@ -264,8 +266,8 @@ def _numbers(where: str, metrics: Any) -> dict[str, jax.Array]:
     """The metrics of `update` as floats."""
     if not isinstance(metrics, dict) or not all(isinstance(n, str) and jnp.isscalar(x) for n, x in metrics.items()):
         raise ValueError(
-            f"{where}(update): its third result has the shapes {shapes(metrics)}. Return a dict with one number for "
-            "each name, such as {'rate': rate}."
+            f"{where}(update): its third result, the metrics, has the shapes {shapes(metrics)}. Return a dict with one "
+            f"number for each name, such as {{'rate': rate}}."
         )
     return {name: jnp.asarray(x, float) for name, x in metrics.items()}
 
@@ -297,24 +299,27 @@ def check_compressed(where: str, compressed: tuple[str, ...] | None, message: Tr
     entries = list(message) if isinstance(message, dict) else []
     if missing := [name for name in compressed or () if name not in entries]:
         raise ValueError(
-            f"{where}(compressed={list(compressed or ())}): the message has no entry {missing[0]!r}; let "
-            "`up` return a dict, and list some of its keys."
+            f"{where}(compressed={list(compressed or ())}): the message has no entry {missing[0]!r}. Make `up` return "
+            "a dict, and list only keys of that dict in `compressed`."
         )
 
 
 def _check_shares(method: AtServer) -> None:
     where, options = method.where, method.options
     if method.update is None:
-        raise ValueError(f"{where}(update=None): the message holds a Share; give `update`, which gets their mean.")
+        raise ValueError(
+            f"{where}(update=None): the message of `up` contains a Share, which the default server step cannot apply. "
+            "Add a function `update`, which receives the mean message and returns the new model and state."
+        )
     if options.get("aggregator") is not None:
         raise ValueError(
-            f"{where}(aggregator=...): clients send different parts, and a robust aggregator compares whole messages; "
-            "so does an attack on messages. Leave the aggregator or the attack out."
+            f"{where}(aggregator=...): clients send different subsets of the values, but a robust aggregator compares "
+            "whole messages, and so does an attack on messages. Leave out the aggregator or the attack."
         )
     if getattr(options.get("summed_as"), "normalise_by", None) is not None and not is_private(options["summed_as"]):
         raise ValueError(
-            f"{where}(summed_as=...): the server divides each part by the weights of the clients that hold it, which "
-            "noise can make 0 or negative; take another method, such as fedavg."
+            f"{where}(summed_as=...): the server divides each value by the total weight of the clients that sent it, a "
+            "divisor that noise can make 0 or negative. Use another method, such as fedavg."
         )
 
 
@@ -345,13 +350,13 @@ def _with_statistics(where: str, message: Tree, change: list, params: Tree) -> T
         return message
     if shapes(change) != wanted:
         raise ValueError(
-            f"{where}(begin): clients train other running statistics than those of one model, so `build` cannot tell "
-            "which to average; leave out `update`, or send them in a Share."
+            f"{where}(begin): the parameters that it returns do not have the running statistics (BatchNorm) of exactly "
+            "one model, so `build` cannot tell which to average. Send the statistics in a Share, or leave out `update`."
         )
     if held != wanted * (len(held) // len(wanted)):
         raise ValueError(
-            f"{where}(up): the message holds only some running statistics of the model; send all of them, or send them "
-            "in a Share."
+            f"{where}(up): the message contains only some of the model's running statistics (BatchNorm). Send all of "
+            "the statistics, or wrap those that you send in a Share."
         )
     changes = itertools.cycle(change)
     return _map_statistics(lambda node: optax.tree.cast_like(next(changes), node), message, params)

@@ -37,8 +37,9 @@ class _WithoutExamples(Forward):
     def __getitem__(self, name: Any) -> Tree:
         if name != "y":
             raise ValueError(
-                f"{self._setting.where}(...): an uplink, aggregator, summation or kept optimizer needs shapes before "
-                f"the first round, and those of client.sum depend on batch[{name!r}]; take client.fold."
+                f"{self._setting.where}(...): the function in client.sum reads batch[{name!r}], whose shape is unknown "
+                "before the first round, but an uplink, aggregator, summation or keep_optimizer needs the shapes then. "
+                "Use client.fold instead of client.sum."
             )
         return jnp.zeros(self.real.shape, jnp.int32)
 
@@ -127,8 +128,8 @@ class Client:
         """
         if self._path_length is None:
             raise ValueError(
-                f"{self._setting.where}: client.path_length is measured only on demand; give build(path_length=True), "
-                "and read it in `up`."
+                f"{self._setting.where}: client.path_length is not available here. Pass path_length=True to `build`, "
+                "and read client.path_length only in `up`."
             )
         return self._path_length
 
@@ -151,8 +152,8 @@ class Client:
         assert self._train is not None
         if self._work.remake is not None:
             raise ValueError(
-                f"{self._setting.where}: client.gradient needs build(local.gradient(loss), gradients=2). In other "
-                "methods, take jax.grad within client.fold."
+                f"{self._setting.where}: client.gradient works only in a method made by build(local.gradient(loss), "
+                "gradients=2). In a method with local steps, call jax.grad within client.fold instead."
             )
         check_examples(self._setting.where, self._work, "client.gradient reads the examples once more")
         if self._shared.examples is None:
@@ -171,10 +172,10 @@ class Client:
         OwnNoise.warn_in(state, where, *SENDS_MORE)
         if jax.tree.leaves(state):
             raise ValueError(
-                f"{where}(uplink=...): it has a state, as error feedback does, and {where} keeps its own. Give the "
-                "plain compressor, or take compressed_gd."
+                f"{where}(uplink=...): this compressor has a state, as error feedback does, but {where} needs a "
+                "stateless one. Pass the compressor without error feedback, or use the method compressed_gd."
             )
-        check_no_schedule(where, state, "Give a fixed fraction")
+        check_no_schedule(where, state, "Give the compressor a fixed fraction instead of a schedule")
         self._messages += 1
         key = jax.random.fold_in(_secrets.public(self._shared), _keys.UPLINK)
         key = jax.random.fold_in(key, _keys.UPLINK - self._messages)
@@ -189,8 +190,8 @@ class Client:
             rows = tree.wide(function(batch))
             if any(x.shape[:1] != batch.real.shape for x in jax.tree.leaves(rows)):
                 raise ValueError(
-                    f"{self._setting.where}: client.sum adds up examples itself, so its function must return arrays "
-                    "[B, ...]; leave out the sum over the batch."
+                    f"{self._setting.where}: client.sum adds up the examples itself, so its function must return "
+                    "arrays with one row for each example. In that function, leave out the sum over the batch."
                 )
             return tree.total(tree.select(batch.real, rows, tree.zeros(rows)))
 
@@ -245,8 +246,8 @@ class Client:
             return ()
         if not _linked.are_nodes(examples):
             raise ValueError(
-                f"{self._setting.where}: its examples must be the nodes of a graph. Give one, such as cora, or take "
-                "fedamp."
+                f"{self._setting.where}: this method needs examples that are the nodes of a graph. Use a graph data "
+                "set, such as cora, or a method for other data, such as fedamp."
             )
         row, real = client_rows(self._client, jnp.int32(0), _linked.at_once(examples, _CHUNK))
         return function(Forward(self._with_loss(), params, tree.take(examples, row), real, None))
@@ -377,4 +378,7 @@ def _loss_of(where: str, work: ClientWork, shared: Shared, client: Cohort) -> Ca
 
 def no_loss(where: str) -> str:
     """The error for a work that does not hand its loss to an objective."""
-    return f"{where}(work): this work has no loss that a method can change; make it with local.sgd or local.full_batch."
+    return (
+        f"{where}(work): this work has no loss that a method can change. Make the work with local.sgd or "
+        "local.full_batch."
+    )

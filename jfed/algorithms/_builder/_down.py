@@ -82,8 +82,8 @@ def nbytes(where: str, down: Down, params: Tree, state: Tree, ids: jax.Array, *,
         model = set(map(id, jax.tree.leaves(params)))
         if not model & set(map(id, jax.tree.leaves(got))):
             raise ValueError(
-                f"compressed_downlink({where}): its clients are not sent the global model, whose changes this function "
-                "compresses; leave it out."
+                f"compressed_downlink({where}): a downlink compresses changes of the global model, but the clients of "
+                "this method are not sent the global model. Leave out the downlink."
             )
         return _shares.nbytes(jax.tree.map(lambda x: None if id(x) in model else x, got))
 

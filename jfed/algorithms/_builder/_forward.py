@@ -41,7 +41,10 @@ class Setting:
     def needed_model(self) -> Any:
         """The model, which a function of the method has asked for."""
         if self.model is None:
-            raise ValueError(f"{self.where}(model=None): features and logits need it; write build(work, model, ...).")
+            raise ValueError(
+                f"{self.where}(model=None): no model was given, but batch.features and batch.logits need one. Pass the "
+                "model, as in build(work, model, ...)."
+            )
         return self.model
 
 
@@ -81,8 +84,9 @@ class Forward:
         """In `loss` and `after_step`, the local steps that the client has completed in this round, [] int32."""
         if self._setting.step is None:
             raise ValueError(
-                f"{self._setting.where}: batch.step counts local steps, and this batch is of none. Read it in `loss` "
-                "or `after_step`, or count in the value of client.fold."
+                f"{self._setting.where}: batch.step counts local steps, but this batch does not belong to a local "
+                "step. Read batch.step only in `loss` or `after_step`; within client.fold, keep a counter in the "
+                "folded value."
             )
         return jnp.asarray(self._setting.step, jnp.int32)
 
@@ -175,9 +179,15 @@ class Forward:
         if x is None and (not args or args[0] is own):
             x, args = own, args[1:]
         elif x is None and scales_bytes(model) and getattr(args[0], "shape", ()) == getattr(own, "shape", None):
-            messages.note(f"batch.call({name!r}, ...) does not scale its arguments. Give inputs of the model as x=.")
+            messages.note(
+                f"batch.call({name!r}, ...) does not scale positional arguments as the model scales its inputs (uint8 "
+                "divided by 255). If you pass inputs of the model, pass them as x=."
+            )
         if not hasattr(model, "call"):
-            raise ValueError(f"batch.call({name!r}): a {type(model).__name__} has no methods. Use batch.features.")
+            raise ValueError(
+                f"batch.call({name!r}): the model is a {type(model).__name__}, which has no submodules or methods to "
+                "call by name. Use batch.features or batch.logits instead."
+            )
         rows = [leaf.shape[:1] for leaf in jax.tree.leaves((x, args)) if hasattr(leaf, "shape")]
         real = self.real if rows[:1] == [self.real.shape] else None
         return model.call(self.params, name, *args, x=x, key=self.key, real=real)
@@ -231,7 +241,8 @@ class Forward:
         """
         if examples is not None and _has_bytes(self.examples) and not _has_bytes(examples):
             messages.note(
-                "batch['x'] holds bytes, and batch.at gets other inputs. jfed's models take floats as 0 to 1."
+                "batch['x'] is uint8, but the 'x' that you pass to batch.at is not. jfed's models divide only uint8 "
+                "inputs by 255, so scale float images to [0, 1] yourself."
             )
         examples, real = self.examples if examples is None else examples, self.real if real is None else real
         return self._with_indices(type(self)(self._setting, params, examples, real, self.key))
@@ -281,23 +292,24 @@ class Forward:
         except (LookupError, TypeError, ValueError, AttributeError) as error:
             if self.params is None:
                 raise ValueError(
-                    f"{self._setting.where}: this batch has no parameters for its loss, logits or features. Give them "
-                    "as in client.sum(function, params) and client.fold(function, first, params), or return them "
-                    "first from `begin`."
+                    f"{self._setting.where}: this batch has no parameters with which to compute its loss, logits or "
+                    "features. Pass parameters, as in client.sum(function, params) or client.fold(function, first, "
+                    "params), or make them the first result of `begin`."
                 ) from error
             rows = {getattr(x, "shape", ())[:1] for x in jax.tree.leaves(self.examples)}
             if self.real.shape not in rows:
                 raise ValueError(
-                    f"{self._setting.where}: batch.at gets another number of examples than {len(self.real)}. Give it "
-                    f"their mask too, as in real=jnp.tile(batch.real, 2). {cause_of(error)}"
+                    f"{self._setting.where}: batch.at got examples whose number differs from the batch size, "
+                    f"{len(self.real)}. Give it their mask too, as in real=jnp.tile(batch.real, 2) for twice as many. "
+                    f"{cause_of(error)}"
                 ) from error
             known = self._setting.structure
             if known is None or known == jax.tree.structure(self.params):
                 raise
             raise ValueError(
-                f"{self._setting.where}(loss): batch.params is another tree than the model's parameters; read loss, "
-                "logits and features under a whole model, as in batch.at(batch.params['shared']).loss, or let "
-                f"`begin` take the model out of what `down` sends. {cause_of(error)}"
+                f"{self._setting.where}(loss): batch.params has a different structure than the model's parameters, so "
+                "the model cannot run. Select the model's parameters, as in batch.at(batch.params['shared']).loss, or "
+                f"make `begin` return only those for training. {cause_of(error)}"
             ) from error
 
     @property

@@ -33,7 +33,10 @@ def on_demand(function: Callable) -> Callable:
         except Needed:
             examples = shared.examples
         if not isinstance(examples, dict) or _linked.store_of(examples) is not None:
-            raise ValueError("batch.indices: the examples must be a dict of arrays, such as {'x': x, 'y': y}.")
+            raise ValueError(
+                "batch.indices: it works only if the clients' examples are a dict of arrays, and not a graph. Pass "
+                "examples such as {'x': x, 'y': y}."
+            )
         rows = jnp.arange(len(jax.tree.leaves(examples)[0]), dtype=jnp.int32)
         return _called_at_start(function, shared._replace(examples=examples | {_LEAF: rows}), client, *rest)
 

@@ -34,8 +34,8 @@ def work_of(where: str, work: ClientWork, optimizer: Any, trains: Trains | None)
         return work
     if not callable(trains):
         raise ValueError(
-            f"{where}(trains={_validate.shown(trains)}): give a function of a parameter's path, such as "
-            "model.is_head or lambda path: path.startswith('encoder/')."
+            f"{where}(trains={_validate.shown(trains)}): it is not a function. To select what trains, give a function "
+            "of a parameter's path, such as model.is_head or lambda path: path.startswith('encoder/')."
         )
     return remade(where, work, optimizer=lambda inner: _only(where, inner, trains))
 
@@ -50,11 +50,17 @@ def steps_of(where: str, work: ClientWork, size: Any, steps: Any, epochs: int | 
     if epochs is None:
         return None if steps is None else jnp.broadcast_to(jnp.asarray(steps, jnp.int32), jnp.shape(size))
     if steps is not None:
-        raise ValueError(f"{where}(steps=..., epochs={epochs}): both say how long it trains. Leave out one of them.")
-    _validate.at_least_one(where, "epochs", epochs, "give steps for less than one")
+        raise ValueError(
+            f"{where}(steps=..., epochs={epochs}): steps and epochs both set the length of training. Leave out one of "
+            "them."
+        )
+    _validate.at_least_one(where, "epochs", epochs, "to train for less than one epoch, pass steps instead")
     batch_size = _marks.of(work.steps).local_steps.batch_size
     if batch_size is None:
-        raise ValueError(f"{where}(epochs={epochs}): this work does not say how large its batches are. Give steps.")
+        raise ValueError(
+            f"{where}(epochs={epochs}): this work does not declare its batch size, so epochs cannot be converted to "
+            "steps. Pass steps instead of epochs."
+        )
     batching = _marks.of(work.steps).local_steps.batching or Batching(batch_size)
     return jnp.where(size > 0, batching.steps(size, epochs), 0).astype(jnp.int32)
 
@@ -66,7 +72,10 @@ def _only(where: str, optimizer: optax.GradientTransformation, trains: Trains) -
     def init_fn(params: Tree) -> Tree:
         paths = list(tree.by_path(tree.trained(params)))
         if paths and not any(map(trains, paths)):
-            raise ValueError(f"{where}(trains): it selects none of {_validate.shown(paths)}. Choose some of these.")
+            raise ValueError(
+                f"{where}(trains): it selects none of the parameters {_validate.shown(paths)}, so nothing would train. "
+                "Make it return True for at least one of these paths."
+            )
         return optimizer.init(params)
 
     def update_fn(gradient: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:

@@ -15,7 +15,9 @@ from jfed.core import Tree
 def pair(where: str, function: str, returned: Any, wanted: str) -> tuple[Tree, Tree]:
     """Returns the result of a function, which must be the two things that `wanted` names."""
     if type(returned) is not tuple or len(returned) != 2:
-        raise ValueError(f"{where}({function}): it returned a {type(returned).__name__}; return a pair {wanted}.")
+        raise ValueError(
+            f"{where}({function}): it returned a {type(returned).__name__}, but it must return a pair {wanted}."
+        )
     return returned
 
 
@@ -30,7 +32,11 @@ def like_before(where: str, function: str, name: str, new: Tree, old: Tree) -> T
     if found != wanted or jax.tree.structure(new) != jax.tree.structure(old):  # type: ignore[operator]
         path = next((path for path in [*wanted, *found] if found.get(path) != wanted.get(path)), None)
         given, needed = (f"shape {one[path]}" if path in one else "nothing" for one in (found, wanted))
-        detail = "other containers" if path is None else f"{given} at {path!r}, where the {name} has {needed}"
+        detail = (
+            f"different containers (dict, list or tuple) than the {name}"
+            if path is None
+            else f"{given} at {path!r}, where the {name} has {needed}"
+        )
         raise ValueError(f"{where}({function}): its result has {detail}; return a tree in the shapes of the {name}.")
     warn_if_cut(f"{where}({function})", name, new, old)
     return jax.tree.map(lambda x, before: jnp.asarray(x, jnp.asarray(before).dtype), new, old)
@@ -41,10 +47,12 @@ def check_term(where: str, term: Tree, params: Tree) -> None:
     if jax.tree.structure(term) == jax.tree.structure(params):  # type: ignore[operator]
         return
     missing = sorted(tree.by_path(params).keys() - tree.by_path(term).keys())
-    detail = f"has nothing for {_validate.shown(missing)}" if missing else "is another tree than the parameters"
+    detail = (
+        f"has nothing for {_validate.shown(missing)}" if missing else "has a different structure than the parameters"
+    )
     raise ValueError(
-        f"{where}(gradient_term): its result {detail}. Return a tree like `params`, with zeros where nothing is added, "
-        "as in tree.merged(part, tree.zeros(params)) for a part from tree.split."
+        f"{where}(gradient_term): its result {detail}. Return a tree like `params`, with zeros where nothing is added; "
+        "tree.merged(part, tree.zeros(params)) fills in the zeros for a result of tree.split."
     )
 
 

@@ -43,8 +43,9 @@ def selected(
     chosen = jnp.asarray(chosen)
     if chosen.dtype != bool or chosen.shape != cohort.ids.shape:
         raise ValueError(
-            f"{where}(select): it chose by an array {chosen.dtype}{list(chosen.shape)}. Return a bool for each of the "
-            f"{len(cohort.ids)} slots, such as jnp.isin(cohort.ids, chosen_ids)."
+            f"{where}(select): its first result is an array {chosen.dtype}{list(chosen.shape)}, not a mask of the "
+            f"cohort. Return a bool for each of the {len(cohort.ids)} slots in cohort.ids, such as "
+            "jnp.isin(cohort.ids, chosen_ids)."
         )
     why = f"{where}(select=...): one client may decide whether another takes part"
     drawn = dataclasses.replace(cohort.drawn, why=why, cure="leave out select", by_sampler=False)

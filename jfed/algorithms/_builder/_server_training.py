@@ -52,10 +52,16 @@ def trained(
     where = f"{where}: server.train"
     batch_size = _marks.of(work.steps).local_steps.batch_size if length.batch_size is None else length.batch_size
     if batch_size is None:
-        raise ValueError(f"{where}(batch_size=None): the clients' work has no batch size. Give one.")
+        raise ValueError(
+            f"{where}(batch_size=None): the clients' work has no batch size to use as the default. Pass batch_size to "
+            "server.train."
+        )
     if shared.examples is None:
         if phase.loss is None or length.steps is None:
-            raise ValueError(f"{where}(examples=None): give `steps`, and a `loss` that makes inputs from batch.key.")
+            raise ValueError(
+                f"{where}(examples=None): the server has no examples to train on. Pass examples, or pass both `steps` "
+                "and a `loss` that makes inputs from batch.key."
+            )
         shared = shared._replace(examples=jnp.zeros(batch_size))
     first, examples = jax.tree.map(lambda x: jnp.asarray(x, jnp.result_type(x)), (first, shared.examples))
     shared = shared._replace(examples=examples, at_server=True)
@@ -79,7 +85,8 @@ def rows_of(where: str, examples: Tree) -> int:
     lengths = {jnp.shape(x)[:1] for x in jax.tree.leaves(examples)}
     if len(lengths) != 1 or lengths == {()}:
         raise ValueError(
-            f"{where}(examples): their arrays have the shapes {jax.tree.map(jnp.shape, examples)}. Give arrays with "
-            "one row for each example, as in {'x': x, 'y': y}, and all else as the context."
+            f"{where}(examples): the arrays have the shapes {jax.tree.map(jnp.shape, examples)}, but all need the same "
+            f"number of rows. Pass arrays with one row for each example, as in {{'x': x, 'y': y}}, and pass other "
+            "values as the context."
         )
     return lengths.pop()[0]

@@ -132,8 +132,8 @@ def _by_array(function: Callable[[jax.Array, jax.Array], Any], share: Share) -> 
         fits = all(a == b or 1 in (a, b) for a, b in zip(x.shape, w.shape, strict=False))
         if w.ndim > x.ndim or not fits:
             raise ValueError(
-                f"Share(value of shape {x.shape}, weight of shape {w.shape}): the axes of the weight must be the first "
-                "axes of the value; give a weight for each row, or one for each entry."
+                f"Share(value of shape {x.shape}, weight of shape {w.shape}): the shape of the weight must match the "
+                "leading axes of the value. Give one weight for each row of the value, or one for each entry."
             )
         return function(x, w.reshape(w.shape + (1,) * (x.ndim - w.ndim)))
 

@@ -41,20 +41,23 @@ def torch_loss(function: Callable) -> Callable[[Forward, Tree], Any]:
         inspect.signature(function).bind(*range(4))
     except TypeError:
         raise ValueError(
-            "torch_loss(function): it must take (model, global_model, batch, context). For a criterion of predictions "
-            "and labels, see models.torch_loss."
+            "torch_loss(function): the function must take (model, global_model, batch, context). For a criterion of "
+            "predictions and labels, use models.torch_loss instead."
         ) from None
 
     def loss_fn(batch: Forward, context: Tree) -> Any:
         model = batch._setting.needed_model()
         if origin_of(model) is None or not hasattr(model, "call"):
             raise ValueError(
-                "torch_loss: the model is no PyTorch module. Give a module as the model, or write the loss in JAX."
+                "torch_loss: the model is not a PyTorch module. Pass a PyTorch module as the model, or write the loss "
+                "in JAX without torch_loss."
             )
         others = dict(batch.examples) if isinstance(batch.examples, Mapping) else {}
         x, extras = others.pop("x", None), dict[str, jax.Array]()
         if x is None:
-            raise ValueError("torch_loss: the batch has no inputs. Give examples as {'x': ..., 'y': ...}.")
+            raise ValueError(
+                "torch_loss: the batch has no inputs under the key 'x'. Pass the examples as {'x': ..., 'y': ...}."
+            )
         while True:
             args = batch.params, batch._setting.models_sent(), context, others, extras
             try:
@@ -77,4 +80,8 @@ def _point_to_eager(error: Exception, function: Callable) -> None:
     code, lines = getattr(inspect.unwrap(function), "__code__", None), [str(error)]
     if code is not None and not getattr(error, "has_line", True):
         lines.append(f"See the loss at {code.co_filename}:{code.co_firstlineno}.")
-    error.args = ("\n".join([*lines, "A client in plain Python may do this: take algorithms.eager."]),)
+    error.args = (
+        "\n".join(
+            [*lines, "To run this code in plain PyTorch, without compiling it, write the client with algorithms.eager."]
+        ),
+    )

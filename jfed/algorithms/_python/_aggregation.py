@@ -142,8 +142,8 @@ def _stack_of(rows: list[Row], slots: int) -> tuple[Tree, dict[str, np.ndarray]]
     """The arguments of an aggregator, with few different numbers of slots."""
     if _shares.has_shares(rows[0].message):
         raise ValueError(
-            "aggregator: the messages hold a Share, and an attack or a robust rule takes whole messages. Leave these "
-            "out, or send plain arrays."
+            "aggregator: the messages contain a Share, but an attack or a robust aggregator needs whole messages. "
+            "Leave out the aggregator and the attack, or make clients send plain arrays."
         )
     count = _arrays.slots_for(len(rows), slots)
     empty = count - len(rows)

@@ -96,8 +96,9 @@ class Arrays:
             is_frozen = type(x) is not int and x.is_floating_point() and name in value
             if is_frozen and not np.allclose(_torch.array(value[name]), _torch.array(x), rtol=1e-3, atol=1e-6):
                 raise ValueError(
-                    f"{self._where}(round): it has changed {name}, which is frozen in the module, and so a constant of "
-                    "the model. Leave it as it is, or make it a trained parameter."
+                    f"{self._where}(round): it has changed {name}, which is frozen in the PyTorch module, so jfed "
+                    f"treats it as a constant. Do not change {name}, or make it a trained parameter with "
+                    "requires_grad=True."
                 )
 
     def _layout_of(self, node: Any) -> _Layout | None:
@@ -196,7 +197,10 @@ def _array(x: Any, name: str, path: tuple) -> Any:
     array = _torch.array(x) if _torch.is_a(x, "Tensor") else np.asarray(x)
     if array.dtype.kind not in "biufc" and not jnp.issubdtype(array.dtype, jnp.number):
         name += jax.tree_util.keystr(path)
-        raise ValueError(f"{name} is a {type(x).__name__}. Give arrays and numbers, in dicts, lists and tuples.")
+        raise ValueError(
+            f"{name} is a {type(x).__name__}, which cannot be converted to a numeric array. Use only arrays and "
+            "numbers, nested in dicts, lists or tuples."
+        )
     return array.astype(jax.dtypes.canonicalize_dtype(array.dtype), copy=False)
 
 
@@ -214,8 +218,8 @@ def _layouts(where: str, model: Any) -> list[_Layout]:
     members = members_of(model)
     if isinstance(model, models.Part) or any(origin_of(one) is None for one in members or [model]):
         raise ValueError(
-            f"{where}(state_dicts=True): it needs a whole model of models.from_torch. Give that as `model`, or leave "
-            "state_dicts out to get arrays."
+            f"{where}(state_dicts=True): it needs a whole model of models.from_torch, not a JAX model or an adapter. "
+            "Pass such a model as `model`, or leave out state_dicts to work with arrays."
         )
     if not members:
         return [_layout(model, jax.eval_shape(model.init, jax.random.key(0)), 0)]

@@ -97,17 +97,24 @@ class Clients:
     def slot_of(self, call: str, i: Any) -> Slot:
         """A client as the sampler has drawn it; any other completes its work."""
         if not _validate.is_whole(i):
-            raise ValueError(f"{self._method.where}: {call} gets the client {_validate.shown(i)}. Give a list of ids.")
+            raise ValueError(
+                f"{self._method.where}: {call} got {_validate.shown(i)} as a client's id. Give a list of ids, which "
+                "are whole numbers of at least 0."
+            )
         if i in self._drawn:
             return self._drawn[i]
         everyone = _exchanges.EVERYONE.get()
         if everyone is None:
             raise ValueError(
-                f"{self._method.where}: {call} gets the client {i}, and only those of server.sampled are at hand. Let "
-                "the sampler draw all clients, or run a population with a sampler of jfed by run.iterate."
+                f"{self._method.where}: {call} asks for client {i}, but in this run only the clients in server.sampled "
+                "are available. Sample all clients with sampling.full, or run the method by run.iterate with a "
+                "population and one of jfed's samplers."
             )
         if i >= len(everyone.size):
-            raise ValueError(f"{self._method.where}: {call} gets the client {i}. Give ids below {len(everyone.size)}.")
+            raise ValueError(
+                f"{self._method.where}: {call} asks for client {i}, which does not exist. Use ids from 0 to "
+                f"{len(everyone.size) - 1}."
+            )
         size = int(everyone.size[i])
         is_by_size = not self._drawn or any(slot.weight not in (0, 1) for slot in self._drawn.values())
         weight = float(size if is_by_size else min(size, 1))
@@ -202,9 +209,9 @@ class Clients:
             if needed > room:
                 raise ValueError(
                     f"{self._method.where}: {len(slots)} replies to {call} would take "
-                    f"{needed * len(slots) / len(asked) / 1e9:.3g} GB, and the limit is half of the memory, "
-                    f"{room / 1e9:.3g} GB. Ask fewer clients at a time and add up their replies, or write the method "
-                    "with algorithms.build, which sums messages as they arrive."
+                    f"{needed * len(slots) / len(asked) / 1e9:.3g} GB, but the limit is {room / 1e9:.3g} GB, half of "
+                    "the memory. Ask fewer clients at a time and add up their replies, or write the method with "
+                    "algorithms.build, which sums messages as they arrive."
                 )
         return asked
 
@@ -330,7 +337,9 @@ class Clients:
         steps = slot.steps if task.question is None else 0
         self._steps += steps
         if result.sums["dropped"] and task.question is not None and not self._dropped:
-            messages.note(f"{self._method.where}: the answer of client {slot.id} is dropped, since it is not finite.")
+            messages.note(
+                f"{self._method.where}: the answer of client {slot.id} is dropped, since it contains NaN or infinity."
+            )
         self._dropped += int(result.sums["dropped"])
         if slot.weight:
             self._up[slot.id] += asked.program.nbytes if result.nbytes is None else int(result.nbytes)
@@ -338,7 +347,12 @@ class Clients:
             return None
         if task.compressed and slot.id in self._compressed and not self._allowance.is_private:
             why = "a client sends several messages in a round"
-            OwnNoise.warn_in(asked.program.first_uplink, self._method.where, why, "Count each as a round for epsilon")
+            OwnNoise.warn_in(
+                asked.program.first_uplink,
+                self._method.where,
+                why,
+                "When you compute epsilon, count each message as one round",
+            )
         self._compressed |= {slot.id} if task.compressed else set()
         self.reported.add(slot.id)
         is_kept_here = self._method.nodes is None

@@ -29,8 +29,9 @@ class Allowance:
             limits.rounds.append(where)
             if len(limits.rounds) > 1:
                 raise ValueError(
-                    f"{where}: a function around its round calls it twice, and the noise is calibrated for one call. "
-                    "Train twice within the round and give in_python exchanges=2, or give the method privacy=none."
+                    f"{where}: a wrapper around this method's round calls it twice, but the DP noise is calibrated for "
+                    "one call. Train twice within one round and pass exchanges=2 to in_python, or give the method "
+                    "privacy=none."
                 )
 
     def spend(self, call: str, costs: Sequence[tuple[int, int]]) -> None:
@@ -38,19 +39,20 @@ class Allowance:
         exchanges = dict(costs)
         if self.is_private and len(exchanges) < len(costs):
             raise ValueError(
-                f"{self._where}: {call} names a client twice, whose replies would have the same noise. Ask it in two "
-                "calls, and give in_python exchanges=2."
+                f"{self._where}: {call} names a client twice, and both replies would have the same DP noise. Ask that "
+                "client in two separate calls, and pass exchanges=2 to in_python."
             )
         for i, count in exchanges.items():
             if self.is_private and i not in self._sampled:
                 raise ValueError(
-                    f"{self._where}: {call} asks the client {i}, and the noise is calibrated for those of "
-                    "server.sampled. Give cohort=none, which samples all."
+                    f"{self._where}: {call} asks client {i}, but the DP noise is calibrated only for the clients in "
+                    "server.sampled. Ask only those clients, or give cohort=none to sample all clients."
                 )
             if self._used[i] + count > self._most:
                 raise ValueError(
-                    f"{self._where}: with {call}, the client {i} has {self._used[i] + count} exchanges in a round, and "
-                    f"the method allows {self._most}. Give in_python exchanges={self._used[i] + count}."
+                    f"{self._where}: with {call}, client {i} has {self._used[i] + count} exchanges in a round (it "
+                    f"trains or sends a message that often), but the method allows {self._most}. Pass "
+                    f"exchanges={self._used[i] + count} to in_python."
                 )
         self._used.update(exchanges)
 
@@ -58,7 +60,7 @@ class Allowance:
         """Refuses a message that depends on a client's examples other than through the noise."""
         if reveals_examples:
             raise ValueError(
-                f"{self._where}: in {call}, clients send something about their examples that no noise covers, or only "
-                "noise of their own. Pass the work and the uplink on; under privacy=local, give compressed=True and "
-                "send no Share; or give the method privacy=none."
+                f"{self._where}: in {call}, clients send data that no noise covers, or only noise of their own, so the "
+                "DP guarantee fails. Pass the work and the uplink that your method receives to in_python; under "
+                "privacy=local, also use compressed=True and no Share. Or give the method privacy=none."
             )

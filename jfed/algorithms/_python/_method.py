@@ -91,8 +91,9 @@ class Method:
             return _snapshots.Snapshot(_snapshots.encoded(state, self._known[seed], adds_objects=adds_objects))
         except _snapshots.NotStorable as error:
             raise ValueError(
-                f"{self.where}: state{error}, so a checkpoint cannot store it. Keep its arrays, numbers and texts in "
-                "dicts, lists or dataclasses instead; let `state` make PyTorch's modules and optimizers."
+                f"{self.where}: state{error}, so a checkpoint cannot store it. Keep only arrays, numbers and strings "
+                "in the state, within dicts, lists or dataclasses, and create PyTorch modules and optimizers in the "
+                "function `state`."
             ) from None
 
     # The clients' memories

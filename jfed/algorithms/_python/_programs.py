@@ -61,11 +61,21 @@ class Programs:
         if names := _python_state.changed(before, values):
             cause, fix = f"its functions read `{names[0]}`, which changes", "Send that value as the context"
         elif before != values:
-            cause = "it gets another optimizer or function"
-            fix = "Make that once, outside the round; for a learning rate by round, take local.scale_by_round"
+            cause = "it gets a newly created optimizer or function each time"
+            fix = (
+                "Create the optimizer or function once, outside the round. To vary the learning rate by round, use "
+                "local.scale_by_round"
+            )
         else:
-            cause, fix = "it gets arrays of other shapes", "Give them one shape, with a weight for each row"
-        messages.warn(messages.SlowOrLarge, f"{self._where}: {call} compiles in many rounds, since {cause}", fix)
+            cause, fix = (
+                "the shapes of its arrays change between calls",
+                "Pad the arrays to a fixed shape, and pass a weight for each row to mask the padding",
+            )
+        messages.warn(
+            messages.SlowOrLarge,
+            f"{self._where}: {call} is recompiled in many rounds, which is slow, because {cause}",
+            fix,
+        )
 
 
 def call_of(method: str, *functions: Any) -> str:

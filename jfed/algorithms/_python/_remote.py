@@ -54,8 +54,8 @@ class Remote:
             description = self._references.described(values, params)
         except _snapshots.NotStorable as error:
             raise ValueError(
-                f"{self.method.where}: in {call}, {error}, and nodes cannot make that from their own code. Send "
-                "arrays as the context, and make other objects outside the round."
+                f"{self.method.where}: in {call}, {error}, and such an object cannot be sent to the nodes. Send arrays "
+                "as the context, and create other objects outside the round, so that each node builds its own."
             ) from None
         has_memory, variables = task.at_client.memory is not None, _read_by(task)
         self._check_unchanged(call, variables)
@@ -67,8 +67,9 @@ class Remote:
         other = {name for name, _ in set(variables) - set(first)} & {name for name, _ in first if name}
         if other and (changed := other & {*_python_state.changed(first, _python_state.values(self._round))}):
             raise ValueError(
-                f"{self.method.where}: in {call}, clients read `{min(changed)}`, which has changed at the server only. "
-                "Keep it in the state, and send it as the context."
+                f"{self.method.where}: in {call}, clients read `{min(changed)}`, which has changed at the server only, "
+                "so the nodes would use an old value. Keep that variable in the server's state, and send it as the "
+                "context."
             )
 
     def traced(self, text: str, params: Tree, memory: Tree, examples: Tree, client_map: ClientMap) -> Program:
@@ -88,12 +89,18 @@ class Remote:
         try:
             values = self._references.made(description, params)
         except LookupError as error:
-            raise ValueError(f"the server's round has other code, with {error}; run the same on both sides") from None
+            raise ValueError(
+                f"the server's round has other code, and uses {error}, which this node cannot find; run the same code "
+                "on the server and on the nodes"
+            ) from None
         task, sent = self._task(values, has_memory=has_memory), tree.zeros(Sent(values["params"], values["context"]))
         for name, own in _plain(_read_by(task)).items():
             if of_server.get(name, own) != own:
                 both = f"{', '.join(of_server[name])} there and {', '.join(own)} here"
-                raise ValueError(f"the server's round has another `{name}` ({both}); build the same on both sides")
+                raise ValueError(
+                    f"the server's round uses a different `{name}` than this node ({both}); build the same method on "
+                    "the server and on the nodes"
+                )
         shared = Shared(None, examples, jax.random.key(0), jnp.int32(0))
         program = Program(
             task, self.method.options | {"client_map": client_map}, shared, sent, memory, self.method.nodes

@@ -50,12 +50,12 @@ class Reply:
         return self._metrics or {}
 
     def _check_covered(self, name: str) -> None:
-        what = f"reply.{name}: the noise of differential privacy does not cover it"
+        what = f"reply.{name}: the noise of differential privacy does not cover this value"
         if self._has_noise and _exchanges.LIMITS.get() is not None:
-            raise ValueError(f"{what}. Let the round read only the messages, or give the method privacy=none.")
+            raise ValueError(f"{what}. Read only reply.message in the round, or give the method privacy=none.")
         if self._has_noise:
-            what += ", so no epsilon holds for its use"
-            messages.warn(messages.NoPrivacyGuarantee, what, "Let the round read only the messages")
+            what += ", so no epsilon holds if the round uses it"
+            messages.warn(messages.NoPrivacyGuarantee, what, "Read only reply.message in the round")
 
     def __getattribute__(self, name: str) -> Any:
         # A message comes to the host when it is read, also with all attributes, as for a copy or a stored state.

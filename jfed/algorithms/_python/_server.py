@@ -141,11 +141,17 @@ class PythonServer(Server):
             traced = {"begin": begin, "loss": loss, "gradient_term": gradient_term, "after_step": after_step, "up": up}
             _check_eager(method.where, traced | {"trains": trains, "optimizer": optimizer, "path_length": path_length})
         elif params is None and begin is None:
-            raise ValueError(f"{method.where}: {call} sends no model. Give one, or a `begin` that returns one.")
+            raise ValueError(
+                f"{method.where}: {call} got no model for the clients to train. Pass the parameters as the first "
+                "argument, or pass a `begin` that returns them."
+            )
         if path_length and after_step is not None:
-            raise ValueError(f"{method.where}: in {call}, `after_step` may change the steps. Leave out path_length.")
+            raise ValueError(
+                f"{method.where}: {call} cannot measure the path length, because `after_step` may change each step. "
+                "Leave out path_length or after_step."
+            )
         if steps is not None and epochs is not None:
-            raise ValueError(f"{method.where}: {call} gets steps and epochs. Leave out one of them.")
+            raise ValueError(f"{method.where}: {call} got both steps and epochs. Leave out one of them.")
         begin = as_sent if begin is None and context is not None else begin
         memory = None if up is None else method.memory
         at_client = AtClient(
@@ -183,9 +189,15 @@ class PythonServer(Server):
         """
         method, call = self._python, call_of("ask_clients", function)
         if not callable(function):
-            raise ValueError(f"{method.where}: {call} needs a function first. Write ask_clients(function, params).")
+            raise ValueError(
+                f"{method.where}: {call} needs a function as its first argument. Write server.ask_clients(function, "
+                "params)."
+            )
         if new_memory and method.memory is None:
-            raise ValueError(f"{method.where}: {call} has new_memory=True. Give in_python the first `memory` too.")
+            raise ValueError(
+                f"{method.where}: {call} has new_memory=True, but the method has no client state to update. Pass "
+                "`memory`, a function from params to a client's initial state, to in_python."
+            )
         memory = method.memory if new_memory else None
         at_client = AtClient(method.where, method.work, method.model, memory, None, None, None, None, False, None)
         task = Task(at_client, None, function, _entries(compressed))
@@ -203,9 +215,16 @@ class PythonServer(Server):
         Returns:
           The replies in the order of their arrival, each once. Their messages come from the models of their `round`.
         """
-        _validate.whole_number(f"{self._python.where}: server.late_replies", "wait_for", wait_for, "0 does not wait")
+        _validate.whole_number(
+            f"{self._python.where}: server.late_replies",
+            "wait_for",
+            wait_for,
+            "it is the number of replies to wait for",
+        )
         if deadline is not None:
-            _validate.at_least_zero(f"{self._python.where}: server.late_replies", "deadline", deadline, "in seconds")
+            _validate.at_least_zero(
+                f"{self._python.where}: server.late_replies", "deadline", deadline, "it is a time in seconds"
+            )
             self._clients.time.check("server.late_replies", _exchanges.Waiting(deadline))
         replies = self._clients.time.arrived(wait_for, math.inf if deadline is None else float(deadline))
         self._clients.reported.update(reply.id for reply in replies)
@@ -228,17 +247,21 @@ class PythonServer(Server):
         method, replies = self._python, list(replies)
         if not all(isinstance(reply, Reply) for reply in replies):
             raise ValueError(
-                f"{method.where}: server.mean takes the replies themselves. Give these, not their messages."
+                f"{method.where}: server.mean takes the replies themselves, not their messages. Pass the list that "
+                "server.train_clients or server.ask_clients returned."
             )
         if not replies and self._was_unanswered:
             raise NoReplies
         if not replies:
-            raise ValueError(f"{method.where}: server.mean gets no reply. Check for that first, as in `if replies:`.")
+            raise ValueError(
+                f"{method.where}: server.mean gets no reply to average, since the list is empty. Guard the call with "
+                "`if replies:`."
+            )
         weights = [reply.weight for reply in replies] if weights is None else list(map(float, weights))
         if len(weights) != len(replies) or not np.isfinite(weights).all() or min(weights) < 0 or not max(weights):
             raise ValueError(
-                f"{method.where}: server.mean gets the weights {_validate.shown(weights)} for {len(replies)} replies. "
-                "Give a finite one of at least 0 for each, and not all 0."
+                f"{method.where}: server.mean got the weights {_validate.shown(weights)} for {len(replies)} replies. "
+                "Pass one finite weight of at least 0 for each reply, with at least one weight above 0."
             )
         if method.aggregator.defence is None:
             mean = _on_device.mean(list(map(without_reading, replies)), weights)
@@ -246,7 +269,10 @@ class PythonServer(Server):
                 return self._shown(mean, replies[0])
         arrays = [method.arrays.taken(reply.message, "a message") for reply in replies]
         if len({_arrays.shapes(message, with_dtypes=False) for message in arrays}) > 1:
-            raise ValueError(f"{method.where}: server.mean gets messages of different shapes. Average each kind apart.")
+            raise ValueError(
+                f"{method.where}: server.mean got messages of different shapes, which cannot be averaged. Group the "
+                "replies by shape, and call server.mean once for each group."
+            )
         if method.aggregator.defence is None or (_shares.has_shares(arrays[0]) and not method.aggregator.is_robust):
             return self._shown(_aggregation.mean(arrays, weights), replies[0])
         rows = [_aggregation.Row(x.id, w, m, x._starts) for x, w, m in zip(replies, weights, arrays, strict=True)]
@@ -267,12 +293,15 @@ class PythonServer(Server):
             return after.params
         if self._clients.unaveraged:
             raise ValueError(
-                f"{self._python.where}: {self._clients.unaveraged}, which its server cannot average. Return the "
-                "weights, or a part of them by name; or write the server with in_python(round, ..., client=)."
+                f"{self._python.where}: {self._clients.unaveraged}, which its server cannot average. Return only the "
+                "weights, or a dict with some of them under their names, or write your own server with "
+                "in_python(round, ..., client=)."
             )
         if replies and not any(reply.weight for reply in replies):
             what = f"{self._python.where}: all clients of a round report 0 examples, so the model stays as it is"
-            messages.warn(messages.DoubtfulTraining, what, "Let them return the number on which they have trained")
+            messages.warn(
+                messages.DoubtfulTraining, what, "Make each client return the number of examples that it trained on"
+            )
             return params
         mean = self.mean(replies)
         return params | mean if isinstance(params, dict) and isinstance(mean, dict) else mean
@@ -317,7 +346,9 @@ class PythonServer(Server):
 
     def _slots(self, call: str, clients: Iterable[int] | None) -> list[Slot]:
         if not isinstance(clients, Iterable | None):
-            raise ValueError(f"{self._python.where}: {call} gets clients={clients}. Give a list of ids.")
+            raise ValueError(
+                f"{self._python.where}: {call} got clients={clients}, which is not a list. Give a list of ids."
+            )
         ids = self._clients.sampled if clients is None else getattr(clients, "tolist", lambda: clients)()
         return [self._clients.slot_of(call, i) for i in ids]
 
@@ -327,7 +358,9 @@ class PythonServer(Server):
             return slot
         steps_of = self._python.steps_of
         wanted = steps_of(slot.size, epochs=epochs) if steps is None else steps(slot.id) if callable(steps) else steps
-        _validate.whole_number(f"{self._python.where}: {call}", "steps", wanted, "leave it out for the work's")
+        _validate.whole_number(
+            f"{self._python.where}: {call}", "steps", wanted, "leave it out to use the number of steps of the work"
+        )
         share = min(slot.steps / max(steps_of(slot.size), 1), 1)
         return slot._replace(steps=max(round(share * wanted), min(int(wanted), 1)))
 
@@ -371,8 +404,9 @@ class _Training:
 def _check_eager(where: str, given: dict[str, Any]) -> None:
     if names := [name for name, x in given.items() if x is not None and x is not False]:
         raise ValueError(
-            f"{where}: server.train_clients gets `{names[0]}`, which is for a compiled client, and this method has one "
-            "in Python. Do that within the client, and send what it needs as the context."
+            f"{where}: server.train_clients got `{names[0]}`, which applies only to compiled clients, but this method "
+            f"has a client in plain Python. Leave out `{names[0]}`, and implement it in the client's own code; send "
+            "any values that it needs as the context."
         )
 
 

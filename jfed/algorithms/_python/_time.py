@@ -6,7 +6,7 @@ import math
 from jfed._training import _exchanges
 from jfed.algorithms._python._reply import Reply
 
-_NO_CLOCK = "it needs simulated time. Give the run a clock, as by --clock exponential:1 or --fleet phones"
+_NO_CLOCK = "it needs simulated time. Give the run a clock, for example with --clock exponential:1 or --fleet phones"
 
 
 class Time:

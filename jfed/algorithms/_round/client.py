@@ -192,8 +192,8 @@ def first_states(side: ClientSide, params: Tree, shared_with: Callable[[Cohort],
     one = {"uplink": uplink, "memory": memory}
     if jax.tree.leaves(one) and side.num_clients is None:
         raise ValueError(
-            "federated(num_clients=None): something is remembered of every client, by the method, the uplink or "
-            "keep_optimizer; pass num_clients, the number of clients in the population."
+            "federated(num_clients=None): the method, the uplink or keep_optimizer keeps a state for each client. To "
+            "allocate these states, pass num_clients, the number of clients in the population."
         )
     for_all = functools.partial(jax.tree.map, lambda x: jnp.broadcast_to(x, (side.num_clients, *jnp.shape(x))))
     return _executables.as_one_program(for_all, _optimizer.strongly_typed(one))
@@ -307,9 +307,12 @@ def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
         is_whole = path in before and jnp.issubdtype(jax.typeof(before[path]).dtype, jnp.integer)
         if is_whole and jnp.issubdtype(jax.typeof(x).dtype, jnp.floating):
             what = (
-                f"{where}: the {name} has an integer dtype{f' at {path!r}' if path else ''}, so its fractions are cut"
+                f"{where}: the {name} has an integer dtype{f' at {path!r}' if path else ''} but is updated with "
+                "floats, so their fractions are cut off"
             )
-            messages.warn(messages.DoubtfulTraining, what, "Start it as a float, such as 0.0, or return integers")
+            messages.warn(
+                messages.DoubtfulTraining, what, "Initialise the value as a float, such as 0.0, or return integers"
+            )
 
 
 def _is_traced_first() -> bool:
@@ -362,8 +365,8 @@ def _compressed(side: ClientSide, update: Tree, state: Tree, shared: Shared, cli
         message = _rounding.refusing_if_lost(message, update)
         if jax.tree.structure(state) != structure:  # type: ignore[operator]
             raise ValueError(
-                "federated(uplink=...): a link changes the structure of its state, as it does if it follows a "
-                "compressor. Put the compressor last."
+                "federated(uplink=...): a transform in the uplink changes the structure of its state, which happens if "
+                "it comes after a compressor. Put the compressor last in the chain."
             )
     return message, _secrets.taken_back(state) if has_secret else state
 

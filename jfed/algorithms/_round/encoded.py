@@ -23,8 +23,8 @@ from jfed.algorithms._round.combination import Combination, Combined, divided
 from jfed.core import Cohort, Shared, Summation, Tree
 
 _INTEGERS = (
-    "federated(summed_as=...): its clients send integers, which carry no derivative. Let privacy.fixed_point() "
-    "make the integers, in a privacy.chain with your own parts."
+    "federated(summed_as=...): its clients send integers, so the round cannot be differentiated. Keep floats in your "
+    "own summation, and follow it by privacy.fixed_point() in a privacy.chain."
 )
 
 
@@ -56,8 +56,8 @@ class Encoded(Combination):
         """What the summation gets of a message, before it is weighted."""
         if self.protection.fewest and side.uplink is None and (own := compress.nodes(message)):
             raise ValueError(
-                f"secure_aggregation(...): this method compresses by {own[0].decoder.name} itself, so its messages "
-                "cannot be added up under masks; take fedavg with an uplink."
+                f"secure_aggregation(...): this method compresses its messages itself, by {own[0].decoder.name}, so "
+                "they cannot be added up under masks. Use fedavg, and pass the compressor as its uplink."
             )
         return _summing.summand(self.protection, message, lambda one: side.decoded(one, shared), shared.params)
 
@@ -84,7 +84,10 @@ class Encoded(Combination):
         """Noise for clients clips their messages, and only a `Protection` tells them by how much."""
         if not self.summed_as.apart or self.protection.scale is not None:
             return None
-        return "its summation clips them", "Take error_feedback, or the summed_as of privacy.mechanism"
+        return (
+            "the summation in summed_as clips them",
+            "Use error_feedback instead of ef21, or use the summed_as that privacy.mechanism returns",
+        )
 
     def shortened(
         self, side: ClientSide, message: Tree, shared: Shared, client: Cohort
@@ -178,9 +181,10 @@ class Encoded(Combination):
         if not self.protection.fewest and side.uplink is not None and tree.nbytes(codes) > tree.nbytes(message):
             messages.warn(
                 messages.SlowOrLarge,
-                "federated(uplink=..., summed_as=...): clients send 32 bits for each number of this sum, so the uplink "
-                "saves no bytes",
-                "Take privacy.secure_aggregation(), or in a comparison secure_sum=N",
+                "federated(uplink=..., summed_as=...): this summation makes clients send 32 bits for each value, so "
+                "the uplink saves no bytes",
+                "Use privacy.secure_aggregation() as summed_as, or secure_sum=N in compare, which sums compressed "
+                "messages",
             )
         return codes
 

@@ -21,7 +21,7 @@ from jfed.algorithms._round.client import ClientSide, Trained
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import ClientMap, Cohort, Shared, Traffic, Tree
 
-_DECLARE_MESSAGE = 'Declare its message by compress.operator, as in "Your own compressor" of docs/compression.md'
+_DECLARE_MESSAGE = 'Wrap your compressor in compress.operator, as in "Your own compressor" of docs/compression.md'
 
 
 class FederatedState(NamedTuple):
@@ -67,7 +67,10 @@ class Parts:
 def one_round(parts: Parts, state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[FederatedState, dict]:
     """Returns the state after a round, and the metrics that `federated` lists."""
     if not isinstance(state, FederatedState):
-        raise ValueError(f"round(state={type(state).__name__}): it must be what method.init(params) made.")
+        raise ValueError(
+            f"round(state={type(state).__name__}): this is not a state of the method; it must be what "
+            "method.init(params) made, or what an earlier round returned."
+        )
     if _optimizer.nodes(state.uplink, _optimizer.SummedByServer):
         cohort = cohort.without_repeats()
 
@@ -116,7 +119,7 @@ def _warn_if_sums_part(parts: Parts, state: FederatedState) -> None:
     fault = parts.combination.distortion()
     kept = {x.shape for x in jax.tree.leaves((state.server, state.aggregator))}
     if not kept or (kept == {()} and any(x.ndim for x in jax.tree.leaves(state.params))):  # at most a count of steps
-        fault = "it keeps no sum", "Give server=optax.chain(compress.ef21_server(), optax.sgd(1.0))"
+        fault = "its optimizer keeps no sum", "Give server=optax.chain(compress.ef21_server(), optax.sgd(1.0))"
     if fault is not None:
         what = f"federated(uplink=ef21(...)): the server must add up the messages as they were sent, but {fault[0]}"
         messages.warn(messages.DoubtfulTraining, what, fault[1])
@@ -166,9 +169,10 @@ def _check_step(updates: Tree, params: Tree) -> None:
     for path, x in tree.by_path(params).items():
         if path in steps and jnp.ndim(steps[path]) > x.ndim:
             raise ValueError(
-                f"federated(aggregator, server): the step{f' at {path!r}' if path else ''} has the shape "
-                f"{jnp.shape(steps[path])}, and the model {x.shape}. Let the aggregator combine every leaf, as "
-                "optax.partition({'robust': aggregate.median(), 'others': aggregate.mean()}, labels) does."
+                f"federated(aggregator, server): the aggregated update{f' at {path!r}' if path else ''} has the shape "
+                f"{jnp.shape(steps[path])}, but the parameter has {x.shape}. Make the aggregator combine every leaf "
+                f"over the clients, as optax.partition({{'robust': aggregate.median(), 'others': aggregate.mean()}}, "
+                "labels) does."
             )
 
 
@@ -185,10 +189,15 @@ def _misfit(side: ClientSide, trained: Trained) -> str:
     given = _shapes(jax.eval_shape(side.decoded_model, trained.shared))
     decoded = _shapes(jax.eval_shape(side.decoded, trained.message, trained.shared))
     if len(given) != len(decoded):
-        return f"federated(uplink=...): the message of {len(given)} arrays decodes to {len(decoded)}"
+        return (
+            f"federated(uplink=...): after compression, an update of {len(given)} arrays decodes to {len(decoded)} "
+            "arrays"
+        )
     for shape, decoded_shape in zip(given, decoded, strict=True):
         if shape != decoded_shape:
-            return f"federated(uplink=...): the message of an array of shape {shape} decodes to shape {decoded_shape}"
+            return (
+                f"federated(uplink=...): after compression, an array of shape {shape} decodes to shape {decoded_shape}"
+            )
     return ""
 
 

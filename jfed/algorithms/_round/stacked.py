@@ -15,10 +15,10 @@ from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import Cohort, Shared, Tree
 
 _BY_SLOT = (
-    "federated(aggregator=...): a link before the rule keeps a state for each slot of the cohort, whichever client is "
-    "in it"
+    "federated(aggregator=...): a transform chained before the aggregation rule keeps a state for each slot of the "
+    "cohort, so different clients would share that state"
 )
-_AS_UPLINK = "Give that link as uplink=, whose state belongs to the client, or put it after the rule"
+_AS_UPLINK = "Pass that transform as uplink=, which keeps a state for each client, or chain it after the rule"
 
 
 class Stacked(Combination):
@@ -45,7 +45,14 @@ class Aggregated(Stacked):
 
     def distortion(self) -> tuple[str, str] | None:
         """Any rule but the mean has one."""
-        return None if self.is_mean else ("its aggregator takes no mean", "Take error_feedback, or no aggregator")
+        return (
+            None
+            if self.is_mean
+            else (
+                "the aggregator does not compute their mean",
+                "Use error_feedback instead of ef21, or leave out the aggregator",
+            )
+        )
 
     def init(self, side: ClientSide, params: Tree) -> Tree:
         """The aggregator's state, for one decoded message."""

@@ -60,10 +60,10 @@ def fed_ga(
     Returns:
       The method. The field `server` of its state is the weights a, [N].
     """
-    _validate.at_least_one("fed_ga", "rounds", rounds, "it is the length of the run")
+    _validate.at_least_one("fed_ga", "rounds", rounds, "it is the number of rounds of the run")
     _validate.at_least_zero("fed_ga", "step_size", step_size, "0.2 is usual")
     if gap not in ("accuracy", "loss"):
-        raise ValueError(f"fed_ga(gap={gap!r}): choose accuracy or loss.")
+        raise ValueError(f"fed_ga(gap={gap!r}): it must be 'accuracy' or 'loss'.")
 
     def risks(batch: Forward) -> jax.Array:
         if gap == "loss":

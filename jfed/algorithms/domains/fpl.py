@@ -44,7 +44,9 @@ def fpl(
       The method. The field `server` of its state is a `Share` of the prototypes [K, M, D], and which there are [K, M].
     """
     _validate.positive("fpl", "temperature", temperature, "0.02 is usual")
-    _validate.at_least_one("fpl", "max_clusters", max_clusters, "half of the cohort is always enough")
+    _validate.at_least_one(
+        "fpl", "max_clusters", max_clusters, "half the number of clients in a round is always enough"
+    )
 
     def state(params: Tree) -> Share:
         return jax.tree.map(lambda x: jnp.repeat(x[:, None], max_clusters, 1), no_prototypes(model, params))

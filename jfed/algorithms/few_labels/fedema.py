@@ -58,8 +58,10 @@ def fedema(
       The method, in which each client keeps its last model as client state.
     """
     if strength is not None:
-        _validate.at_least_zero("fedema", "strength", strength, "0 is FedAvg; leave it out to adapt it")
-    _validate.within("fedema", "first", first, 0.0, 1.0, "0.7 is the paper's")
+        _validate.at_least_zero(
+            "fedema", "strength", strength, "leave it out to adapt it to each client, or use 0 for FedAvg"
+        )
+    _validate.within("fedema", "first", first, 0.0, 1.0, "the paper uses 0.7")
 
     def own_strength(held: Tree, params: Tree, apart: jax.Array) -> jax.Array:
         if strength is not None:
@@ -102,12 +104,15 @@ def fedu(
     Returns:
       The method, in which each client keeps its last model as client state.
     """
-    _validate.within("fedu", "threshold", threshold, 0.0, jnp.inf, "float('inf') is FedAvg")
+    _validate.within("fedu", "threshold", threshold, 0.0, jnp.inf, "float('inf') gives FedAvg")
 
     def mixed(held: Tree, params: Tree) -> tuple[Tree, Tree]:
         predictor = chosen(held["model"], is_predictor)
         if len(jax.tree.leaves(predictor)) in (0, len(jax.tree.leaves(params))):
-            raise ValueError("fedu(is_predictor): it selects no parameter, or all. Select some, and leave others.")
+            raise ValueError(
+                "fedu(is_predictor): it selects no parameter, or all of them. Make it return True only for the paths "
+                "of the predictor, such as 'predictor/kernel'."
+            )
         kept = tree.merged(predictor, params)  # differs from the client's model in the other leaves alone
         has_trained = held["rounds"] > 0
         apart = _distance(kept, held["model"]) if drift_in is None else held["drift"]
@@ -208,7 +213,9 @@ def _drift(where: str, before: Tree, after: Tree, drift_in: Callable[[str], bool
     moved = jax.tree.map(jnp.subtract, tree.wide(after), tree.wide(before))
     leaves = jax.tree.leaves(chosen(_online(moved) if _has_target(moved) else moved, drift_in))
     if not leaves:
-        raise ValueError(f"{where}(drift_in): it selects no leaf. Select the kernels of the encoder.")
+        raise ValueError(
+            f"{where}(drift_in): it selects no parameter. Make it return True for the paths of the encoder's kernels."
+        )
     return sum(jnp.linalg.norm(x.ravel()) for x in leaves).astype(float) / len(leaves)
 
 

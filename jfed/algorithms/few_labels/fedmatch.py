@@ -84,12 +84,12 @@ def fedmatch(
     Returns:
       The method.
     """
-    _validate.at_least_one("fedmatch", "helpers", helpers, "2 is the paper's")
-    _validate.at_least_one("fedmatch", "every", every, "10 is the paper's")
-    _validate.within("fedmatch", "confidence", confidence, 0.0, 1.0, "0.75 is the paper's")
+    _validate.at_least_one("fedmatch", "helpers", helpers, "the paper uses 2")
+    _validate.at_least_one("fedmatch", "every", every, "the paper uses 10")
+    _validate.within("fedmatch", "confidence", confidence, 0.0, 1.0, "the paper uses 0.75")
     weights = {"labelled": labelled, "agreement": agreement, "consistency": consistency, "apart": apart}
     for name, value in (weights | {"sparse": sparse}).items():
-        _validate.at_least_zero("fedmatch", name, value, "0 leaves that loss out")
+        _validate.at_least_zero("fedmatch", name, value, "0 turns off that term of the loss")
     probes = jnp.asarray(probes)
 
     def without_labels(
@@ -99,7 +99,8 @@ def fedmatch(
         log_p = jax.nn.log_softmax(logits(add(sigma, psi), x))
         if log_p.ndim != 2:
             raise ValueError(
-                f"fedmatch(logits of shape {log_p.shape}): they must be [B, K]; give one label an example."
+                f"fedmatch(logits of shape {log_p.shape}): the logits must have the shape [batch, classes]. Use a "
+                "classifier that predicts one label for each example."
             )
         sure = ~known & (jnp.max(log_p, 1) >= jnp.log(confidence))
         of_helpers = jax.vmap(lambda own: jax.nn.log_softmax(logits(add(sigma, own), x)))(others)  # [H, B, K]

@@ -61,15 +61,24 @@ def kfed(
       A `Clusters` with the global centres, each client's centres, and the cluster of each example.
     """
     for name, value in {"clusters": clusters, "own": own}.items():
-        _validate.at_least_one("kfed", name, value, "the square root of `clusters` is a good `own`")
+        _validate.at_least_one(
+            "kfed",
+            name,
+            value,
+            "`clusters` counts the global clusters, and `own` those of each client, usually sqrt(clusters)",
+        )
     _validate.at_least_zero("kfed", "iterations", iterations, "10 are usual")
     if own > clusters or own * population.size.shape[0] < clusters:
-        raise ValueError(f"kfed(own={own}, clusters={clusters}): give at most as many, and enough over all clients.")
+        raise ValueError(
+            f"kfed(own={own}, clusters={clusters}): `own`, the number of clusters of each client, must be at most "
+            f"`clusters`, and own times the {population.size.shape[0]} clients must be at least `clusters`. Change own "
+            "or clusters."
+        )
     x = jnp.asarray(population.examples[leaf])
     if not len(x):
         raise ValueError(
-            "kfed(population of 0 rows): those of deploy.population stay at the nodes, and kfed cannot be deployed; "
-            "give a population with its examples."
+            "kfed(population of 0 rows): the population has no examples here; those of deploy.population stay at the "
+            "nodes, and kfed cannot be deployed. Pass a population that contains its examples."
         )
     flat = population._replace(examples=x.reshape(x.shape[0], -1).astype(float))
     work = _centres(own, iterations)

@@ -64,7 +64,9 @@ def semifl(
       The method, in which clients train on pseudo-labels and the server on its labelled examples.
     """
     if threshold is not None:
-        _validate.within("semifl", "threshold", threshold, 0.0, 1.0, "0.95 is the paper's, 0 keeps all labels")
+        _validate.within(
+            "semifl", "threshold", threshold, 0.0, 1.0, "the paper uses 0.95, and 0 keeps all pseudo-labels"
+        )
 
     def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
         def guessed(ahead: int) -> Batch:
@@ -72,7 +74,8 @@ def semifl(
             guesses = jax.nn.softmax(logits(shared.params, examples["x"]))
             if guesses.ndim != 2:
                 raise ValueError(
-                    f"semifl(logits of shape {guesses.shape}): they must be [B, K]; give one label an example."
+                    f"semifl(logits of shape {guesses.shape}): the logits must have the shape [batch, classes]. Use a "
+                    "classifier that predicts one label for each example."
                 )
             y = jnp.argmax(guesses, -1).astype(jnp.int32)
             sure = jnp.max(guesses, -1) >= (client.state[y] if threshold is None else threshold)

@@ -111,14 +111,17 @@ def by_rule(
         ranks, options = _with_ranks(where, np.asarray(ranks), rule, options)
     plan, num_clients = _Plan(where, rule, layout, ranks, *pruning), options.get("num_clients")
     if count_missed and num_clients is None:
-        raise ValueError(f"{where}(count_missed=True): give num_clients, the number of clients in the population.")
+        raise ValueError(
+            f"{where}(count_missed=True): this option keeps a record for each client. Pass num_clients, the number of "
+            "clients in the population."
+        )
     protection = protection_of(options.get("summed_as"))
     if protection.scale is not None and rule.by_norm:  # one client could outweigh all others
         plan = plan._replace(rule=rule._replace(summand=_both, merge=lambda now, mean, key: mean, by_norm=False))
     if protection.fewest and plan.rule.by_norm and options.get("uplink") is not None:
         raise ValueError(
-            f"{where}(uplink=...): it sums whole matrices and not their changes, which a common grid would round away. "
-            "Leave the uplink out of its secure sum."
+            f"{where}(uplink=...): this method sums whole LoRA matrices and not their changes, so quantising them for "
+            "the secure sum would round the changes away. Leave the uplink out."
         )
     has_own_pair = plan.rule.by_norm == rule.by_norm
     sums_changes = (protection.fewest or protection.scale is not None) and not plan.rule.by_norm
@@ -170,8 +173,8 @@ def by_rule(
         pairs, largest = layout.pairs(params), 1 if ranks is None else np.max(ranks)
         if not pairs or min(len(pair["b"]) for pair in pairs) < largest:
             raise ValueError(
-                f"{where}(ranks up to {largest}): the params have no factors of that rank; take those of "
-                f"models.lora(model, params, rank={largest})."
+                f"{where}(ranks up to {largest}): the parameters contain no LoRA matrices of rank {largest} or more. "
+                f"Use the model and parameters from models.lora(model, params, rank={largest})."
             )
         if rule.adds and any("added" not in pair for pair in pairs):
             params = layout.map(lambda pair: {"added": jnp.zeros_like(product(pair["a"], pair["b"]))} | pair, params)
@@ -215,14 +218,21 @@ def _with_ranks(where: str, ranks: np.ndarray, rule: Rule, options: dict[str, An
     """Checks the ranks, and returns them with the options for clients that send theirs."""
     if ranks.ndim > 1 or not ranks.size or ranks.dtype.kind not in "iu" or ranks.min() < 1:
         raise ValueError(
-            f"{where}(ranks={_validate.shown(ranks, str)}): give each client a whole number of at least 1."
+            f"{where}(ranks={_validate.shown(ranks, str)}): ranks must be whole numbers of at least 1. Give one rank "
+            "for all clients, or a list with one rank for each client."
         )
     if len(rule.trains) < 2:
-        raise ValueError(f"{where}(ranks=...): this rule trains only one matrix of a pair; give ranks=None.")
+        raise ValueError(
+            f"{where}(ranks=...): this method trains only one of the two LoRA matrices, so it does not support ranks "
+            "for each client. Pass ranks=None."
+        )
     if ranks.ndim:
         options = {"num_clients": len(ranks)} | options
         if options["num_clients"] != len(ranks):
-            raise ValueError(f"{where}(ranks of {len(ranks)} clients): give one to each of {options['num_clients']}.")
+            raise ValueError(
+                f"{where}(ranks of {len(ranks)} clients): num_clients is {options['num_clients']}. Give a list of "
+                f"{options['num_clients']} ranks, one for each client."
+            )
     return ranks, by_part(where, options, "change")
 
 
@@ -281,8 +291,9 @@ def _check_added(where: str, gradient_at: Callable[[Tree], Sums], model: Tree) -
     is_added = [path.rpartition("/")[2] == "added" for path in tree.by_path(model)]
     if not any(_dependence.dependent(jax.make_jaxpr(gradient_at)(model).jaxpr, is_added, {})):
         raise ValueError(
-            f'{where}: the model has layers of matrices "a" and "b", but ignores the change "added" beside them; take '
-            "models.lora, or give whole_model=True to make new LoRA matrices."
+            f'{where}: the model has LoRA matrices "a" and "b", but ignores the parameter "added", in which this '
+            "method stores merged updates. Make the model with models.lora, or give whole_model=True to make new LoRA "
+            "matrices."
         )
 
 

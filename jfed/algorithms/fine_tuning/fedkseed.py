@@ -55,8 +55,8 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
     Returns:
       The method.
     """
-    _validate.at_least_one("fedkseed", "seeds", seeds, "the paper takes 4096")
-    _validate.positive("fedkseed", "epsilon", epsilon, "the paper takes 5e-4")
+    _validate.at_least_one("fedkseed", "seeds", seeds, "the paper uses 4096")
+    _validate.positive("fedkseed", "epsilon", epsilon, "the paper uses 5e-4")
     _validate.whole_number("fedkseed", "seed", seed, "0 is usual")
     _validate.parts("fedkseed", work=work)
 
@@ -72,7 +72,8 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
         z, shared = direction(j, params["model"]), shared._replace(params=shared.params["model"])
         if half_dtypes(lambda w: gradient(shared, client, w, batch).loss, z):
             raise ValueError(
-                "fedkseed(work): its loss computes in 16 bits, whose rounding hides the slopes; take float32."
+                "fedkseed(work): its loss computes in 16 bits, and the rounding hides the small loss differences from "
+                "which FedKSeed estimates gradients. Compute the loss in float32."
             )
         # Only losses are read, so the compiler leaves out the gradients.
         with all_digits():
@@ -107,7 +108,10 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
     def init_fn(params: Tree) -> FederatedState:
         _validate.parts("init", params=params)
         if tree.has_running(params) or any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(params)):
-            raise ValueError("fedkseed: it needs params in float32 without running statistics; take such a model.")
+            raise ValueError(
+                "fedkseed: the model has running statistics (BatchNorm) or parameters of fewer than 32 bits, which "
+                "FedKSeed cannot train. Use a float32 model without BatchNorm."
+            )
         _check_linear(optimizer_of("fedkseed", work), params)
         return method.init(params)
 
@@ -137,5 +141,6 @@ def _check_linear(optimizer: optax.GradientTransformationExtraArgs, params: Tree
     unequal = _validate.is_concrete(rates) and not np.allclose(rates, rates[0], rtol=1e-4, atol=0)
     if unequal or _optimizer.state_has(optimizer, ones, Switch):  # the latter also where rates are traced
         raise ValueError(
-            "fedkseed(work): Adam, clipping, weight decay and the like leave the directions; take optax.sgd."
+            "fedkseed(work): the optimizer must step exactly along FedKSeed's random directions, but Adam, clipping, "
+            "weight decay and the like leave the directions. Use plain optax.sgd."
         )

@@ -34,7 +34,10 @@ def fine_tune(work: ClientWork, *, trains: Callable[[str], bool], **options: Any
         some = chosen(params, trains)
         if not jax.tree.leaves(some):
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
-            raise ValueError(f"fine_tune(trains): it selects none of {names}; name one.")
+            raise ValueError(
+                f"fine_tune(trains): it selects none of the parameters {names}, so nothing would train. Make it return "
+                "True for at least one of these paths."
+            )
         return some
 
     def of_some(gradient: Gradient, shared: Shared, client: Cohort, some: Tree, batch: Callable) -> Sums:

@@ -180,8 +180,14 @@ def _lora(
     if rank is not None:
         _validate.at_least_one(where, "rank", rank, f"{_USUAL_RANK} is usual")
     if whole_model and ranks is not None:
-        raise ValueError(f"{where}(whole_model=True): ranks are for a model of models.lora; give rank instead.")
-    chosen_twice = f"{where}: models.lora has chosen rank and matrices; leave out rank and adapts"
+        raise ValueError(
+            f"{where}(whole_model=True): `ranks` works only with a model made by models.lora. With whole_model=True, "
+            "pass a single `rank` instead of `ranks`."
+        )
+    chosen_twice = (
+        f"{where}: the model already has LoRA matrices, as from models.lora, which fix the rank and the adapted "
+        "layers; leave out rank and adapts"
+    )
     of_part = by_rule(where, work, ranks, rule, options, count_missed=count_missed)
 
     def init_part(params: Tree, other_fix: str = "") -> FederatedState:
@@ -236,7 +242,7 @@ def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
     has_low_rank = any(len(pair["b"]) <= max(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
     messages.warn(
         messages.DoubtfulTraining,
-        f'{where}: the matrices "a" and "b" of {min(pairs)!r} are taken for '
+        f'{where}: it is unclear what the matrices "a" and "b" of {min(pairs)!r} are, so they are taken for '
         + ("LoRA matrices" if has_low_rank else "ordinary weights"),
         "Give whole_model=False if they are LoRA matrices, and whole_model=True if they are ordinary weights",
     )
@@ -246,14 +252,23 @@ def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
 def _adapted(where: str, params: Tree, rule: Rule, rank: int, adapts: Callable[[str], bool] | None) -> Adapted:
     """A whole model with its first LoRA matrices."""
     if tree.has_running(params):
-        raise ValueError(f"{where}: running statistics would stay fixed; take a model that normalises by layers.")
+        raise ValueError(
+            f"{where}: the model has running statistics (BatchNorm), which LoRA would never update. Use a model with "
+            "LayerNorm or GroupNorm."
+        )
     if rule.adds and any(x.dtype.itemsize < 4 for x in jax.tree.leaves(params)):
-        raise ValueError(f"{where}: small changes of a model in half precision would be lost; take float32.")
+        raise ValueError(
+            f"{where}: this method adds small updates to the pretrained weights, and in half precision they would be "
+            "rounded away. Convert the parameters to float32."
+        )
     matrices = chosen(jax.tree.map(lambda x: x if x.ndim >= 2 else None, params), adapts or (lambda path: True))
     a = jax.tree.map(lambda x: jnp.zeros((_as_matrix(x.shape)[0], rank), x.dtype), matrices)
     b = jax.tree.map(lambda x: jnp.zeros((rank, _as_matrix(x.shape)[1]), x.dtype), matrices)
     if not jax.tree.leaves(a):
-        raise ValueError(f"{where}(adapts): it selects no matrix among {list(tree.by_path(params))}; name one.")
+        raise ValueError(
+            f"{where}(adapts): it selects no matrix among the parameters {list(tree.by_path(params))}. Make it return "
+            "True for the path of at least one weight matrix."
+        )
     return Adapted(params, _drawn(a, jax.random.key(0)), b)
 
 

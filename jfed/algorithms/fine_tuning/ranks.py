@@ -57,10 +57,15 @@ def hetlora(work: ClientWork, *, ranks: Ranks, keep: float = 1.0, strength: floa
     Returns:
       The method.
     """
-    _validate.within("hetlora", "keep", keep, 1e-9, 1.0, "the paper takes 0.99, and 1.0 prunes nothing")
-    _validate.at_least_zero("hetlora", "strength", strength, "it weighs the norm of the columns to prune")
+    _validate.within("hetlora", "keep", keep, 1e-9, 1.0, "the paper uses 0.99, and 1.0 prunes nothing")
+    _validate.at_least_zero(
+        "hetlora", "strength", strength, "it is the weight of the penalty on the ranks to be pruned"
+    )
     if _validate.is_concrete((keep, strength)) and keep == 1 and strength:
-        raise ValueError(f"hetlora(strength={strength}): with keep=1.0 there is no column to prune; give keep=0.99.")
+        raise ValueError(
+            f"hetlora(strength={strength}): it penalises the ranks to be pruned, but keep=1.0 prunes none. Give "
+            "keep=0.99, or leave out strength."
+        )
 
     method = by_rule("hetlora", work, ranks, HETLORA, options, pruning=(keep, strength))
     return equally_weighted(method, once=False)

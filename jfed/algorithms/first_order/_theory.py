@@ -40,9 +40,9 @@ def for_all_clients(method: Algorithm, step_size: StepSize, num_clients: int) ->
         elif slots < num_clients:
             messages.warn(
                 messages.Notice,
-                f"{declaration.name}(step_size='theory'): its theorem is for all {num_clients} clients, and a round "
-                f"has at most {slots}",
-                "Tune step_multiple, also below 1",
+                f"{declaration.name}(step_size='theory'): the convergence theorem is for all {num_clients} clients in "
+                f"every round, but a round has at most {slots}, so the step size may be too large",
+                "Tune step_multiple, and include values below 1",
             )
         return method.round(state, cohort, key)
 
@@ -53,16 +53,21 @@ def step_size_of(
     where: str, given: StepSize, multiple: Any, constants: Constants | None, theorem: Callable[[Constants, Tree], float]
 ) -> Callable[[Tree], Any]:
     """Checks a step size, and returns it as a function of the model, whose shapes decide a compressor's constants."""
-    _validate.positive(where, "step_multiple", multiple, "papers try 1, 2, 4, ...")
+    _validate.positive(
+        where, "step_multiple", multiple, "it multiplies the step size, and papers try 1, 2, 4 and so on"
+    )
     if not isinstance(given, str):
         _validate.positive(where, "step_size", given, "0.1 is a good start")
         return lambda params: multiple * given
     if given != "theory":
-        raise ValueError(f"{where}(step_size={given!r}): give a number or 'theory'; step_multiple multiplies it.")
+        raise ValueError(
+            f"{where}(step_size={given!r}): it must be a number or 'theory'. For a multiple of the theoretical step "
+            "size, note that step_multiple multiplies it, as in step_multiple=2."
+        )
     if constants is None:
         raise ValueError(
-            f"{where}(step_size='theory'): it needs the constants of a problem. Give a number, such as step_size=0.1; "
-            "or constants=problem.constants, which compare does with problem='logistic'."
+            f"{where}(step_size='theory'): it needs the constants of the problem, such as its smoothness L. Give a "
+            "number, such as step_size=0.1, or pass constants=problem.constants (in compare, give problem='logistic')."
         )
     return lambda params: multiple * theorem(constants, params)
 
@@ -83,8 +88,8 @@ def unbiased(where: str, uplink: Compressor, params: Tree, senders: int = 1) -> 
     known = compress.constants(uplink, params)
     if known.omega is None:
         raise ValueError(
-            f"{where}(uplink=...): it needs an unbiased compressor with a known omega. Give it one of its own, as in "
-            f"{where}:uplink=rand_k:0.1, or take ef21."
+            f"{where}(uplink=...): this method needs an unbiased compressor with a known variance bound omega. Choose "
+            f"such a compressor, as in {where}:uplink=rand_k:0.1, or use ef21, which accepts biased compressors."
         )
     return known.omega, known.of_mean(senders)[0]
 
@@ -95,7 +100,10 @@ def contraction(where: str, link: Compressor, params: Tree) -> float:
     if known.omega is not None:
         return 1 / (1 + known.omega)
     if known.delta is None:
-        raise ValueError(f"{where}(step_size='theory'): its compressor has no known delta. Give a number, such as 0.1.")
+        raise ValueError(
+            f"{where}(step_size='theory'): the compressor has no known delta (contraction factor), from which the step "
+            "size is computed. Give a number, such as step_size=0.1."
+        )
     return known.delta
 
 

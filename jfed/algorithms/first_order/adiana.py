@@ -65,7 +65,10 @@ def adiana(
       The method.
     """
     if constants is None or constants.mu == 0:
-        raise ValueError("adiana needs the constants of a strongly convex problem. Give one, such as logistic:0.001.")
+        raise ValueError(
+            "adiana needs the constants of a strongly convex problem, with mu > 0. Pass constants=problem.constants of "
+            "such a problem, or in compare give problem='logistic:0.001'."
+        )
     link, mu = _theory.compressor("adiana", uplink, num_clients), constants.mu
 
     def probability(y: Tree) -> float:

@@ -56,7 +56,14 @@ def dasha(
     """
     link = _theory.compressor("dasha", uplink, num_clients)
     if correction_rate is not None:
-        _validate.within("dasha", "correction_rate", correction_rate, 0, 1, "leave it out for 1 / (2 omega + 1)")
+        _validate.within(
+            "dasha",
+            "correction_rate",
+            correction_rate,
+            0,
+            1,
+            "leave it out to use the theoretical value, 1 / (2 omega + 1)",
+        )
 
     def theorem(known: Constants, x: Tree) -> float:
         omega, of_mean = _theory.unbiased("dasha", link, x, num_clients)

@@ -63,7 +63,9 @@ def _shifted(
     where: str, work: ClientWork, link: Any, gamma: Callable, shift_rate: float | None, num_clients: int, options: dict
 ) -> Algorithm:
     if shift_rate is not None:
-        _validate.within(where, "shift_rate", shift_rate, 0, 1, "leave it out for 1 / (1 + omega)")
+        _validate.within(
+            where, "shift_rate", shift_rate, 0, 1, "leave it out to use the theoretical value, 1 / (1 + omega)"
+        )
 
     def alpha(x: Tree) -> Any:
         return 1 / (1 + _theory.unbiased(where, link, x)[0]) if shift_rate is None else shift_rate

@@ -56,8 +56,9 @@ def ef21_p(
         delta = compress.constants(down, x).delta
         if delta is None or not known.convex:
             raise ValueError(
-                "ef21_p(step_size='theory'): it needs a convex problem, and a downlink with a known delta. Give a "
-                "number, such as ef21_p:step_size=0.1."
+                "ef21_p(step_size='theory'): the theoretical step size needs a convex problem, and a downlink "
+                "compressor with a known delta (contraction factor). Give a number instead, such as "
+                "ef21_p:step_size=0.1."
             )
         of_uplink = max(160 * of_mean * known.L_max, 20 * math.sqrt(of_mean / delta) * known.L_rms)
         return 1 / max(of_uplink, 100 * known.L / delta, (1 + omega) * known.mu)

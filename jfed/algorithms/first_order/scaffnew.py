@@ -59,7 +59,10 @@ def scaffnew(
     gamma = _theory.step_size_of("scaffnew", step_size, step_multiple, constants, lambda known, x: 1 / known.L_max)
     if probability is None:
         if constants is None or constants.mu == 0:
-            raise ValueError("scaffnew(probability=None): its default needs mu > 0. Give scaffnew:probability=0.1.")
+            raise ValueError(
+                "scaffnew(probability=None): the default probability of communication needs mu > 0, from the constants "
+                "of a strongly convex problem. Give a number, as in scaffnew:probability=0.1."
+            )
         probability = min(math.sqrt(constants.mu / constants.L_max), 1.0)
     _theory.check_probability("scaffnew", probability)
 

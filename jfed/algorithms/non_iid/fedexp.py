@@ -35,7 +35,14 @@ def fedexp(work: ClientWork, *, eps: float = 0.001, eps_decay: float | None = No
     """
     _validate.at_least_zero("fedexp", "eps", eps, "0.001 is usual")
     if eps_decay is not None:
-        _validate.within("fedexp", "eps_decay", eps_decay, 0.0, 1.0, "take the square of the clients' decay")
+        _validate.within(
+            "fedexp",
+            "eps_decay",
+            eps_decay,
+            0.0,
+            1.0,
+            "use the square of the decay of the clients' learning rate, such as 0.998**2",
+        )
     is_damped = eps_decay is None and _validate.is_concrete(eps) and bool(np.asarray(eps) > 0)
 
     def up(first: Tree, last: Tree, context: Tree, client: Client) -> Tree:

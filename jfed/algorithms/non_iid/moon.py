@@ -39,7 +39,7 @@ def moon(
     Returns:
       The method.
     """
-    _validate.at_least_zero("moon", "mu", mu, "1 is usual, and 0 is FedAvg")
+    _validate.at_least_zero("moon", "mu", mu, "1 is usual, and 0 gives FedAvg")
     _validate.positive("moon", "temperature", temperature, "0.5 is usual")
 
     def begin(got: Tree, client: Client) -> tuple[Tree, Tree]:

@@ -62,8 +62,9 @@ def fedgcn(work: ClientWork, *, num_clients: int, hops: int = 2, **options: Any)
         state, cohort, store = now.before, now.cohort, store_of(now.cohort.examples)
         if store.parts > num_clients:
             raise ValueError(
-                f"fedgcn(num_clients={num_clients}): the graph is cut into {store.parts} parts, which all send sums. "
-                "Let each be a client, without hold_out, or give hops=0."
+                f"fedgcn(num_clients={num_clients}): the graph is cut into {store.parts} subgraphs, and all must be "
+                f"clients, because they exchange sums of neighbours' features. Use {store.parts} clients without "
+                "hold_out, or give hops=0."
             )
         is_new = (cohort.without_repeats().weight > 0) & ~tree.take(state.memory, cohort.ids)
         is_new |= (cohort.size == 0) & (state.round == 0)  # a client without training nodes never reports

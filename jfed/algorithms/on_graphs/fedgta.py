@@ -56,11 +56,11 @@ def fedgta(
     Returns:
       The method. `state.server.attention` is the mixing matrix.
     """
-    _validate.within("fedgta", "threshold", threshold, -1.0, 1.0, "OpenFGL takes 0.5")
-    _validate.whole_number("fedgta", "propagations", propagations, "OpenFGL takes 5")
-    _validate.within("fedgta", "alpha", alpha, 0.0, 1.0, "OpenFGL takes 0.5")
-    _validate.at_least_one("fedgta", "moments", moments, "OpenFGL takes 10")
-    _validate.positive("fedgta", "temperature", temperature, "OpenFGL takes 20")
+    _validate.within("fedgta", "threshold", threshold, -1.0, 1.0, "OpenFGL uses 0.5")
+    _validate.whole_number("fedgta", "propagations", propagations, "OpenFGL uses 5")
+    _validate.within("fedgta", "alpha", alpha, 0.0, 1.0, "OpenFGL uses 0.5")
+    _validate.at_least_one("fedgta", "moments", moments, "OpenFGL uses 10")
+    _validate.positive("fedgta", "temperature", temperature, "OpenFGL uses 20")
 
     def of_block(block: Block, places: jax.Array, logits: jax.Array, rest: tuple) -> Tree:
         y, alpha, temperature = rest

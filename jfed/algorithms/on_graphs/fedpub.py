@@ -60,7 +60,7 @@ def fedpub(
       The method. `state.server.attention` is the mixing matrix.
     """
     for name, value in {"tau": tau, "l1": l1, "proximal": proximal, "prune_below": prune_below}.items():
-        _validate.at_least_zero("fedpub", name, value, "leave it out for the value of the authors' code")
+        _validate.at_least_zero("fedpub", name, value, "leave it out to use the value of the authors' code")
     embedding = parts_of("fedpub", model).embedding
 
     def memory(params: Tree) -> Tree:

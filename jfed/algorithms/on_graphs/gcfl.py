@@ -76,11 +76,11 @@ def gcfl_plus(
       The method. The field `server` of its state is a `Trends`.
     """
     _validate.at_least_one("gcfl_plus", "num_clients", num_clients, "it is the number of clients in the population")
-    _validate.at_least_zero("gcfl_plus", "mean_below", mean_below, "the authors take 0.05")
-    _validate.at_least_zero("gcfl_plus", "max_above", max_above, "the authors take 0.1")
-    _validate.whole_number("gcfl_plus", "warmup_rounds", warmup_rounds, "the authors take 20")
-    _validate.at_least_one("gcfl_plus", "length", length, "the authors take 5")
-    _validate.at_least_one("gcfl_plus", "max_clusters", max_clusters, "1 never splits")
+    _validate.at_least_zero("gcfl_plus", "mean_below", mean_below, "the authors use 0.05")
+    _validate.at_least_zero("gcfl_plus", "max_above", max_above, "the authors use 0.1")
+    _validate.whole_number("gcfl_plus", "warmup_rounds", warmup_rounds, "the authors use 20")
+    _validate.at_least_one("gcfl_plus", "length", length, "the authors use 5")
+    _validate.at_least_one("gcfl_plus", "max_clusters", max_clusters, "with 1, clients are never split into clusters")
 
     def local_and_shared(params: Tree) -> tuple[Tree, Tree]:
         return tree.split(params, is_local or (lambda path: False))
@@ -89,7 +89,8 @@ def gcfl_plus(
         shared, zeros = local_and_shared(params)[1], jnp.zeros(num_clients, jnp.int32)
         if not jax.tree.leaves(shared):
             raise ValueError(
-                "gcfl_plus(is_local): no parameter is shared. Let it be False for some, or take local_only."
+                "gcfl_plus(is_local): it selects all parameters, so none is shared. Make it return False for some "
+                "paths, or use local_only to train without sharing."
             )
         return Trends(
             _rows.repeated(shared, max_clusters), zeros, jnp.zeros((num_clients, length)), jnp.zeros_like(zeros)

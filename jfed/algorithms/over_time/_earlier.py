@@ -43,4 +43,7 @@ def check(where: str, stages: Stages | None, *, unlearns: bool) -> None:
     if isinstance(stages, Stages) and bool(stages.leaving) == unlearns:
         return
     needed, fix = ("clients to forget", "forget=0") if unlearns else ("tasks", "tasks=5")
-    raise ValueError(f"{where}(stages): it needs {needed}. Give {fix} to compare, or pass an availability.Stages.")
+    raise ValueError(
+        f"{where}(stages): this method needs a run with {needed}. Add {fix} to your call of `compare`, or pass "
+        f"`stages`, an availability.Stages with {needed}."
+    )

@@ -69,10 +69,10 @@ def cfl(
       The method. The field `server` of its state is a `Clustering`.
     """
     _validate.at_least_one("cfl", "num_clients", num_clients, "it is the number of clients in the population")
-    _validate.at_least_zero("cfl", "mean_below", mean_below, "the authors take 0.4")
-    _validate.at_least_zero("cfl", "max_above", max_above, "the authors take 1.6")
-    _validate.whole_number("cfl", "warmup_rounds", warmup_rounds, "the authors take 20")
-    _validate.at_least_one("cfl", "max_clusters", max_clusters, "1 is FedAvg")
+    _validate.at_least_zero("cfl", "mean_below", mean_below, "the authors use 0.4")
+    _validate.at_least_zero("cfl", "max_above", max_above, "the authors use 1.6")
+    _validate.whole_number("cfl", "warmup_rounds", warmup_rounds, "the authors use 20")
+    _validate.at_least_one("cfl", "max_clusters", max_clusters, "1 gives FedAvg")
 
     def state(params: Tree) -> Clustering:
         return Clustering(

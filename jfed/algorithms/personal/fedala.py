@@ -73,17 +73,20 @@ def fedala(
     Returns:
       The method. The field `memory` of its state is an `Own`.
     """
-    _validate.at_least_zero("fedala", "eta", eta, "1 is usual, and 0 is FedAvg")
+    _validate.at_least_zero("fedala", "eta", eta, "1 is usual, and 0 gives FedAvg")
     _validate.within("fedala", "sample_share", sample_share, 0.0, 1.0, "0.8 is usual")
-    _validate.at_least_one("fedala", "batch_size", batch_size, "take that of local training")
+    _validate.at_least_one("fedala", "batch_size", batch_size, "use the batch size of local training")
     _validate.at_least_zero("fedala", "tolerance", tolerance, "0.1 is usual")
-    _validate.at_least_one("fedala", "max_passes", max_passes, "the authors make at least 11")
+    _validate.at_least_one("fedala", "max_passes", max_passes, "the default is 100")
 
     def memory(params: Tree) -> Own:
         adaptive, _ = tree.split(params, is_adaptive)
         if not jax.tree.leaves(adaptive):
             paths = _validate.shown(list(tree.by_path(params)))
-            raise ValueError(f"fedala(is_adaptive): it selects none of {paths}; give model.is_head.")
+            raise ValueError(
+                f"fedala(is_adaptive): it selects none of the parameters {paths}. Make it return True for at least one "
+                "path, as is_adaptive=model.is_head does."
+            )
         return Own(adaptive, optax.tree.ones_like(tree.wide(adaptive)), jnp.int32(0))
 
     def mixture(got: Tree, own: Own) -> Tree:

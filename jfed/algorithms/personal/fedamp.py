@@ -54,14 +54,24 @@ def fedamp(
     Returns:
       The method. The field `server` of its state is a `Cloud`.
     """
-    _validate.at_least_zero("fedamp", "strength", strength, "the default is 0.1, and 0 trains alone")
+    _validate.at_least_zero("fedamp", "strength", strength, "the default is 0.1, and with 0 each client trains alone")
     _validate.positive("fedamp", "sigma", sigma, "the default is 10")
     if alpha is not None:
-        _validate.positive("fedamp", "alpha", alpha, "leave it out, and it follows the number of clients")
+        _validate.positive("fedamp", "alpha", alpha, "leave it out to use sigma divided by the number of clients")
     if self_weight is not None:
-        _validate.within("fedamp", "self_weight", self_weight, 0.0, 1.0, "1 over the size of a group of like clients")
+        _validate.within(
+            "fedamp",
+            "self_weight",
+            self_weight,
+            0.0,
+            1.0,
+            "a good start is 1 divided by the number of clients with similar data",
+        )
     if alpha is not None and self_weight is not None:
-        raise ValueError("fedamp(alpha=..., self_weight=...): HeurFedAMP's weights have no alpha; leave one out.")
+        raise ValueError(
+            "fedamp(alpha=..., self_weight=...): self_weight selects the variant HeurFedAMP, which does not use alpha. "
+            "Leave out alpha or self_weight."
+        )
 
     def attention(models: Tree, has_reported: jax.Array) -> jax.Array:
         is_other = has_reported[None] & ~jnp.eye(num_clients, dtype=bool)

@@ -15,7 +15,7 @@ from jfed.core import Algorithm, ClientWork, Tree
 
 
 def _fine_tuning(work: ClientWork, epochs: int, fine_tune_epochs: int) -> ClientWork:
-    _validate.whole_number("fedbabu", "fine_tune_epochs", fine_tune_epochs, "the authors take 5")
+    _validate.whole_number("fedbabu", "fine_tune_epochs", fine_tune_epochs, "the authors use 5")
     return work._replace(steps=lambda size: work.steps(size) // epochs * fine_tune_epochs)
 
 
@@ -48,7 +48,8 @@ def fedbabu(work: ClientWork, *, is_head: Callable[[str], bool], **options: Any)
         if not jax.tree.leaves(head) or not jax.tree.leaves(body):
             raise ValueError(
                 f"fedbabu(is_head): it selects {'all' if jax.tree.leaves(head) else 'none'} of "
-                f"{_validate.shown(list(tree.by_path(got)))}; take a model with a hidden layer, and model.is_head."
+                f"{_validate.shown(list(tree.by_path(got)))}, but FedBABU needs both a head and a body. Use a model "
+                "with a hidden layer, and pass is_head=model.is_head."
             )
         return body, head
 

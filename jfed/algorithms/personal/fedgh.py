@@ -124,7 +124,7 @@ def _widths_before_features(layers: submodels.Layers, model: Any, params: Tree) 
     widths = {name: width for name, width in submodels.widths(layers, params).items() if name not in features}
     if not widths:
         raise ValueError(
-            "fedgh(rates): the model's only hidden units are its features, which all clients hold; give rates=1, or "
-            "take a deeper model, such as two_nn."
+            "fedgh(rates): the model's only hidden units are its features, which must have the same width at all "
+            "clients, so no layer can be narrowed. Give rates=1, or use a deeper model, such as two_nn."
         )
     return widths

@@ -82,13 +82,16 @@ def fedpac(
     _validate.at_least_zero("fedpac", "head_rate", head_rate, "0.1 is usual")
     _validate.within("fedpac", "head_momentum", head_momentum, 0.0, 1.0, "0.5 is usual")
     _validate.at_least_zero("fedpac", "head_weight_decay", head_weight_decay, "0.0005 is usual")
-    _validate.at_least_one("fedpac", "batch_size", batch_size, "take that of local training")
+    _validate.at_least_one("fedpac", "batch_size", batch_size, "use the batch size of local training")
     optimizer = optax.chain(optax.add_decayed_weights(head_weight_decay), optax.sgd(head_rate, head_momentum))
 
     def state(params: Tree) -> Held:
         head, body = tree.split(params, model.is_head)
         if not jax.tree.leaves(body):
-            raise ValueError("fedpac(model): all its parameters are in the head; take a model with a hidden layer.")
+            raise ValueError(
+                "fedpac(model): all its parameters are in the head, but FedPAC needs a feature extractor to share. Use "
+                "a model with a hidden layer."
+            )
         return Held(_rows.repeated(head, num_clients), no_prototypes(model, params))
 
     def down(params: Tree, held: Held, i: jax.Array) -> tuple[Tree, Share]:

@@ -57,14 +57,15 @@ def fedproto(
     Returns:
       The method. The field `server` of its state is a `Share` of the prototypes [K, D], and which there are [K].
     """
-    _validate.at_least_zero("fedproto", "strength", strength, "1 is usual, and 0 trains alone")
+    _validate.at_least_zero("fedproto", "strength", strength, "1 is usual, and with 0 each client trains alone")
     if predict_by not in ("prototypes", "own_prototypes", "head"):
-        raise ValueError(f"fedproto(predict_by={predict_by!r}): choose among prototypes, own_prototypes and head.")
+        raise ValueError(f"fedproto(predict_by={predict_by!r}): it must be 'prototypes', 'own_prototypes' or 'head'.")
 
     def state(params: Tree) -> Share:
         if models.dense_head(model, params).bias is None and predict_by != "head":
             raise ValueError(
-                "fedproto(model): its head has no bias to hold distances; add one, or give predict_by='head'."
+                "fedproto(model): the model's head has no bias, which is needed to predict by the nearest prototype. "
+                "Add a bias to the last layer, or give predict_by='head'."
             )
         return no_prototypes(model, params)
 

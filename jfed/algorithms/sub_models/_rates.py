@@ -20,7 +20,9 @@ _LETTERS = "abcde"  # HeteroFL's levels, each half as wide as the one before
 
 def levels(where: str, rates: Rates) -> list[float]:
     """Reads the argument `rates` of a method; a level that is twice as common is there twice."""
-    _validate.has_value(where, "rates", rates, "Give numbers, and make one method for each choice")
+    _validate.has_value(
+        where, "rates", rates, "Pass Python numbers, and build a separate method for each choice of rates"
+    )
     try:
         if isinstance(rates, str):
             found = [rate for word in rates.split("-") for rate in _of_word(word)]
@@ -30,8 +32,8 @@ def levels(where: str, rates: Rates) -> list[float]:
         found = []
     if not found or not all(0 < rate <= 1 for rate in found):
         raise ValueError(
-            f"{where}(rates={_validate.shown(rates)}): rates lie in (0, 1], and cannot be traced; write a list, or a "
-            "text such as '1-0.5-0.25' or 'a-c-e', where a to e are 1 to 1/16."
+            f"{where}(rates={_validate.shown(rates)}): rates must be Python numbers in (0, 1]. Give a list, or a "
+            "string such as '1-0.5-0.25' or 'a-c-e', where the letters a to e stand for 1, 1/2, 1/4, 1/8 and 1/16."
         )
     return found
 

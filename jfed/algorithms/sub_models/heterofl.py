@@ -148,7 +148,10 @@ def _is_untrained(model: Any, params: Tree) -> jax.Array:
 
 @functools.cache
 def _note_rescaling(rate: float) -> None:
-    messages.note(f"heterofl scales untrained weights to the rate {rate:g}. Give rescale=False to keep them.")
+    messages.note(
+        f"heterofl rescales freshly initialised weights to suit the widest sub-model, which has {rate:g} of the full "
+        "width. Give rescale=False to keep the weights unchanged."
+    )
 
 
 class _Plan(NamedTuple):
@@ -210,8 +213,8 @@ def _on_sub_models(work: ClientWork, model: Any, plan: _Plan, options: dict[str,
     _validate.parts(where, work=work)
     if plan.masked_loss and work.by_example:
         raise ValueError(
-            f"{where}(masked_loss=True): it reads a client's labels, which DP-SGD does not protect. Give "
-            "masked_loss=False."
+            f"{where}(masked_loss=True): the mask depends on which labels a client has, which DP-SGD does not protect. "
+            "Give masked_loss=False."
         )
 
     is_noisy = is_private(options.get("summed_as"))  # noise would drown a count for each coordinate

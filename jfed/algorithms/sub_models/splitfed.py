@@ -50,7 +50,10 @@ def splitfed_v1(
     """
     _check("splitfed_v1", net)
     if options.get("uplink") is not None:
-        raise ValueError("splitfed_v1(uplink=...): activations travel in each step; code them by split(crossing=...).")
+        raise ValueError(
+            "splitfed_v1(uplink=...): this method does not support an uplink, since clients send activations in every "
+            "step. Leave out the uplink, and compress the activations with vertical.split(crossing=...)."
+        )
     method = fedavg(local.sgd(net.loss, optimizer, batch_size=batch_size, epochs=epochs), **options)
     return declared(method, *_messages("splitfed_v1", net, batch_size), name="splitfed_v1")
 
@@ -76,7 +79,10 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
     """
     _check("splitfed_v2", net)
     if isinstance(getattr(getattr(optimizer, "update", None), "__self__", None), optax.MultiSteps):
-        raise ValueError("splitfed_v2(optimizer=optax.MultiSteps(...)): clients take turns; take larger batches.")
+        raise ValueError(
+            "splitfed_v2(optimizer=optax.MultiSteps(...)): clients take turns with the server's model, so gradients "
+            "would accumulate across clients. Remove optax.MultiSteps, and use a larger batch size."
+        )
     optimizer = _optimizer.transform_of("splitfed_v2", "optimizer", optimizer)
     both = side_by_side(parties=optimizer, head=optimizer)
     work = local.sgd(net.loss, both, batch_size=batch_size, epochs=epochs)
@@ -144,7 +150,10 @@ def splitfed_v2(net: Split, optimizer: optax.GradientTransformation, *, batch_si
 
 def _check(where: str, net: Split) -> None:
     if net.holder is not None:
-        raise ValueError(f"{where}(net with holder={net.holder!r}): the server has no columns; leave out the holder.")
+        raise ValueError(
+            f"{where}(net with holder={net.holder!r}): in SplitFed the server has no columns of input features, so no "
+            "party can be the holder. Leave out `holder` in vertical.split."
+        )
 
 
 def _messages(where: str, net: Split, batch_size: int) -> tuple[Message, Message, Message]:
@@ -167,7 +176,10 @@ def _bytes_of_steps(where: str, net: Split, params: Tree, cohort: Cohort, batch_
     """The bytes that each client sends in its local steps, and those that it receives, [C] each."""
     (name, *others) = params["parties"]
     if others:
-        raise ValueError(f"{where}(net): it has parties {name}, {', '.join(others)}; clients hold one lower part.")
+        raise ValueError(
+            f"{where}(net): it has the parties {name}, {', '.join(others)}, but in SplitFed all clients share one "
+            "client-side network. Pass a single party to vertical.split."
+        )
 
     def message_bytes(examples: int) -> tuple[int, int]:
         rows = jax.tree.map(lambda x: jax.ShapeDtypeStruct((examples, *x.shape[1:]), x.dtype), cohort.examples)

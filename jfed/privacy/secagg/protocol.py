@@ -54,7 +54,7 @@ def plan(clients: int, *, corrupt: float = 0.05, dropout: float = 0.05) -> Plan:
     >>> plan(1000)
     Plan(neighbours=30, threshold=17)
     """
-    _validate.whole_number("plan", "clients", clients, "one client alone has no one to hide among", low=2)
+    _validate.whole_number("plan", "clients", clients, "the sum of one client alone would reveal its update", low=2)
     _validate.within("plan", "corrupt", corrupt, 0.0, 1.0, "0.05 is usual")
     _validate.within("plan", "dropout", dropout, 0.0, 1.0, "0.05 is usual")
     others = clients - 1
@@ -66,8 +66,9 @@ def plan(clients: int, *, corrupt: float = 0.05, dropout: float = 0.05) -> Plan:
         if t <= k and clients * _at_least(k - t + 1, others, lost, k) <= _LOST:
             return Plan(k, t)
     raise ValueError(
-        f"plan(clients={clients}, corrupt={corrupt}, dropout={dropout}): even if all clients are neighbours, the "
-        "survivors are too few to restore what the corrupt ones must not; lower a rate, or take more clients."
+        f"plan(clients={clients}, corrupt={corrupt}, dropout={dropout}): no secret-sharing threshold is both too high "
+        "for the corrupt clients and low enough for the clients that remain after dropout. Lower `corrupt` or "
+        "`dropout`, or use more clients."
     )
 
 
@@ -158,13 +159,14 @@ def share(
     others = sorted(public.keys() - {client.number})
     if len(others) < threshold:
         raise ValueError(
-            f"secure aggregation: client {client.number} has {len(others)} neighbours and the threshold is "
-            f"{threshold}; its secrets could not be restored."
+            f"secure aggregation: client {client.number} has only {len(others)} neighbours, fewer than the threshold "
+            f"of {threshold} shares needed to restore its secrets. Use more neighbours, or a lower threshold."
         )
     if 2 * threshold <= len(others):
         raise ValueError(
             f"secure aggregation: with {len(others)} neighbours, a threshold of {threshold} would let the server "
-            "restore both secrets of a client; it must be above half."
+            "restore both secrets of a client and unmask its update. The threshold must be above half of the "
+            f"neighbours, so use at least {len(others) // 2 + 1}."
         )
     points = [number + 1 for number in others]
     parts = [secrets.split(secret, points, threshold, random) for secret in (client.masking, client.seed)]
@@ -208,7 +210,8 @@ def received(client: Client, sealed: Mapping[int, bytes]) -> Client:
     if len(sealed) < client.threshold:
         raise ValueError(
             f"secure aggregation: only {len(sealed)} neighbours of client {client.number} sent shares, and "
-            f"{client.threshold} are needed; it sends nothing."
+            f"{client.threshold} are needed. To protect its update, it sends nothing in this round; repeat the round "
+            "when more clients are online."
         )
     return client._replace(sealed=sealed, stage=3)
 
@@ -256,15 +259,16 @@ def unmask(client: Client, reported: Iterable[int], dropped: Iterable[int]) -> t
     """
     if client.stage > 3:
         raise ValueError(
-            f"secure aggregation: client {client.number} has answered already, and answers once; a second answer could "
-            "reveal both secrets of a neighbour."
+            f"secure aggregation: client {client.number} has answered already in the unmasking step, and refuses a "
+            "second request, which could reveal both secrets of a neighbour. Call unmask only once for each client in "
+            "a round."
         )
     _expect(client, 3)
     reported, dropped = set(reported), set(dropped)
     if both := reported & dropped:
         raise ValueError(
             f"secure aggregation: the server asks for both secrets of client {min(both)}, which would reveal its "
-            "update; refused."
+            "update, so the request is refused. List each client as either reported or dropped, never as both."
         )
     shares = {}
     for number in sorted((reported | dropped) & client.sealed.keys()):
@@ -285,8 +289,8 @@ def _expect(client: Client, stage: int) -> None:
     if client.stage != stage:
         names = ("advertise", "share", "mask", "unmask")
         raise ValueError(
-            f"secure aggregation: client {client.number} was asked to {names[stage]} after {client.stage} of 4 "
-            "messages; each is sent once a round, in order."
+            f"secure aggregation: client {client.number} was asked to {names[stage]} after completing {client.stage} "
+            "of the 4 steps. Run the steps advertise, share, mask and unmask in order, each once in a round."
         )
 
 
@@ -343,7 +347,8 @@ def mask_keys_left(
         if len(given) < server.threshold:
             raise ValueError(
                 f"secure aggregation: {len(given)} neighbours of client {number} sent shares of its {what}, and "
-                f"{server.threshold} are needed; too many clients dropped out, and the sum stays hidden."
+                f"{server.threshold} are needed; too many clients dropped out to unmask the sum. Repeat the round, or "
+                "plan for a higher `dropout`."
             )
         return secrets.join(dict(list(given.items())[: server.threshold]))
 

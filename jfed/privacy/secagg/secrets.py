@@ -74,7 +74,10 @@ def unseal(key: bytes, sealed: bytes) -> bytes:
     try:
         return aead.ChaCha20Poly1305(key).decrypt(bytes(12), sealed, None)
     except exceptions.InvalidTag as error:
-        raise ValueError("secure aggregation: a share arrived changed, or was meant for another client.") from error
+        raise ValueError(
+            "secure aggregation: a share arrived changed, or was meant for another client, so it cannot be decrypted. "
+            "Repeat the round; if this recurs, the server or the network alters messages."
+        ) from error
 
 
 PRIME = 2**31 - 1

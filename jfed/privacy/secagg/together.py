@@ -82,7 +82,10 @@ def secure_sum(
             progress(1)
     clock.append(time.perf_counter())
     if total is None:
-        raise ValueError("secure aggregation: no client sent masked values.")
+        raise ValueError(
+            "secure aggregation: no client sent masked values, so there is nothing to sum. List fewer clients in "
+            "`lost`, so that some remain to send their values."
+        )
 
     answering = [i for i in reported if i not in gone[3]]
     shares = {i: protocol.unmask(states[i], *asked(server, i, reported))[1] for i in answering}

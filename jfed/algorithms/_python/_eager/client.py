@@ -60,7 +60,10 @@ class Client:
         members = () if model is None else members_of(model) or [model]
         self.is_torch = bool(members) and all(origin_of(one) is not None for one in members)
         if self.is_torch and isinstance(model, Part):
-            raise ValueError(f"{where}(model): a client in Python trains a whole module. Freeze parameters in PyTorch.")
+            raise ValueError(
+                f"{where}(model): a client in plain Python trains a whole PyTorch module, but this model is an adapter "
+                "or a subset of one. Pass the whole module, and freeze parameters with requires_grad_(False)."
+            )
         self.arrays = Arrays(where, model, self.is_torch)
         self._for_torch = datasets.ForTorch(model) if self.is_torch else None
         self._lost = set[str]()  # the attributes of which it has warned
@@ -112,9 +115,9 @@ class Client:
         if self.is_torch and _torch.package().initial_seed() != call.seed and not arguments.has("seed"):
             messages.warn(
                 messages.DoubtfulTraining,
-                f"{self._where}: a client calls torch.manual_seed, as PFLlib's constructors do, so its draws do not "
-                "follow from the run's seed",
-                "Give it the argument `seed`, and call torch.manual_seed(seed) after that",
+                f"{self._where}: a client calls torch.manual_seed, as PFLlib's constructors do, so its random numbers "
+                "do not depend on the run's seed",
+                "Add the argument `seed` to the client, and call torch.manual_seed(seed) after the existing call",
             )
         weights, further, metrics = self._parts(returned)
         weights, first = self._weights(weights, arguments)
@@ -137,7 +140,9 @@ class Client:
             return self._numbers({"loss": loss} | metrics | {_declaration.TESTED_EXAMPLES: count})
         if hasattr(client, "evaluate"):
             return self._numbers(arguments.call(client.evaluate))
-        raise _Refused("it has no method `evaluate`. Give a function as `test`.")
+        raise _Refused(
+            "the client has no method `evaluate` to test itself with. Add that method, or pass a function as `test`."
+        )
 
     def _begun(self, arguments: Arguments) -> tuple[Any, Surroundings | None]:
         """Calls the user's function with the client's state; an object that it returns gets its attributes."""
@@ -163,8 +168,8 @@ class Client:
             gets_it = "net" in names if fit is None else any(_validate.takes(fit, name) for name in names)
             if given and not gets_it:
                 raise _Refused(
-                    f"only its constructor takes `{given[0]}`, and the object keeps the attributes of its first round. "
-                    f"Give it a method `fit` with the argument `{given[0]}`."
+                    f"only its constructor takes `{given[0]}`, so the client would keep the value from its first "
+                    f"round. Give the class a method `fit` with the argument `{given[0]}`."
                 )
 
     def _warn_of_lost_changes(self, surroundings: Surroundings, checksums: dict[str, remade.Checksum]) -> None:
@@ -175,12 +180,15 @@ class Client:
                 kind = type(surroundings.of_constructor()[path]).__name__
                 messages.warn(
                     messages.DoubtfulTraining,
-                    f"{self._where}: a client changes `self.{path}`, and a checkpoint cannot store this {kind}, so "
-                    "each round begins with a new one",
-                    "Make it in the method that trains, and keep what later rounds need as arrays",
+                    f"{self._where}: a client changes `self.{path}`, but jfed cannot store this {kind} between rounds, "
+                    "so each round begins with a new one and the change is lost",
+                    f"Create the {kind} in the method that trains, and keep what later rounds need as arrays",
                 )
             elif not checksum.is_complete and path not in self._lost:
-                note_once(f"{self._where}: jfed can neither store nor read `self.{path}`, so each round has a new one.")
+                note_once(
+                    f"{self._where}: jfed can neither store nor read `self.{path}`, so the client's constructor "
+                    "creates it anew in each round. If it must persist between rounds, keep its contents as arrays."
+                )
 
     def _restore_state(self, arguments: Arguments) -> None:
         if arguments.stored is not None:
@@ -205,8 +213,8 @@ class Client:
             return stored | (of_object.stored({_ATTRIBUTES: attributes}) if of_object and attributes else {}) or None
         except _snapshots.NotStorable as error:
             raise _Refused(
-                f"its {error}, so a checkpoint cannot store it. Keep its arrays instead, or make it outside the "
-                "client or in the constructor of a class."
+                f"its {error}, so a checkpoint cannot store it. Keep only the arrays of that object, or create the "
+                "object outside the client or in the constructor of the client's class."
             ) from None
 
     def _parts(self, returned: Any) -> tuple[Any, Mapping, Mapping]:
@@ -216,11 +224,14 @@ class Client:
         weights, further, metrics = parts[0], parts[1] or {}, parts[2] or {}
         if not (isinstance(further, Mapping) and isinstance(metrics, Mapping)) or (weights is None and not further):
             raise _Refused(
-                f"it returns {_validate.shown(returned)}. Return its weights, or (weights, a dict "
-                "of further arrays, a dict of metrics)."
+                f"it returns {_validate.shown(returned)}. Return its weights, or a tuple (weights, a dict of further "
+                "arrays, a dict of metrics)."
             )
         if "weights" in further:
-            raise _Refused("its further arrays have the name 'weights'. Give them another.")
+            raise _Refused(
+                "the dict of further arrays that it returns has the key 'weights', which is reserved for the model. "
+                "Rename that key."
+            )
         return weights, further, metrics
 
     def _weights(self, weights: Any, arguments: Arguments) -> tuple[Tree, Tree]:
@@ -242,11 +253,16 @@ class Client:
     def _numbers(self, metrics: Any) -> dict[str, float]:
         """The metrics that are single numbers; Flower's may also be texts."""
         if not isinstance(metrics, Mapping):
-            raise _Refused(f"it returns {_validate.shown(metrics)}. Return a dict of numbers.")
+            raise _Refused(
+                f"it returns {_validate.shown(metrics)} as its metrics. Return a dict of numbers, such as "
+                "{'loss': 0.3}."
+            )
         values = {name: _torch.array(x) for name, x in metrics.items()}
         numbers = {name: float(x.item()) for name, x in values.items() if x.size == 1 and x.dtype.kind in "biuf"}
         for name in (name for name in values if name not in numbers):
-            note_once(f"{self._where}: the metric {name!r} of its clients is not one number, so it is left out.")
+            note_once(
+                f"{self._where}: the metric {name!r} that clients return is not a single number, so it is not recorded."
+            )
         return numbers
 
     def _guarded(self, function: Callable[[Call], Any], call: Call, when: str) -> Any:
@@ -265,23 +281,29 @@ class Client:
         except Exception as error:
             if self._lacks_cuda or not devices.lacks_cuda(error):
                 cause = f"{type(error).__name__}: {error}"
-                fix = ". PyTorch has no GPU; let this line use the argument `device`" * devices.lacks_cuda(error)
+                fix = (
+                    ". PyTorch has no GPU here, so add the argument `device` to the client and use it instead of CUDA"
+                    * devices.lacks_cuda(error)
+                )
                 if call.test_rows is None and _validate.takes(self.function, "test_dataset"):
-                    fix += ". Note that its test_dataset is empty while it trains"
+                    fix += ". Note that the client's test_dataset is empty during training"
                 failed = f"{self._where}: client {call.id} failed in {when} with {cause}{fix}"
                 raise ClientError(failed) from _from_users_frame(error)
         self._lacks_cuda = True
-        messages.note(f"PyTorch has no GPU, so the clients run on {devices.best()}. For CUDA, install a build with it.")
+        messages.note(
+            f"PyTorch has no GPU, so the clients run on {devices.best()} instead. To use an NVIDIA GPU, install a CUDA "
+            "build of PyTorch."
+        )
         return self._guarded(function, call, when)
 
     def _check_arguments(self, function: Callable, further: tuple[str, ...]) -> None:
         known = [name for name in (*NAMES, *further) if self.is_torch or name not in OF_TORCH]
         for name in _required(function):
             if name not in known:
-                why = "needs a model of models.from_torch" if name in OF_TORCH else "is unknown"
+                why = "needs a model of models.from_torch" if name in OF_TORCH else "is not a name that jfed knows"
                 raise ValueError(
-                    f"{self._where}: a client gets its arguments by name, and `{name}` {why}. Choose among "
-                    f"{', '.join(known)}, and bind others by a lambda."
+                    f"{self._where}: jfed passes a client's arguments by name, and `{name}` {why}. Use names among "
+                    f"{', '.join(known)}, and bind other arguments with a lambda."
                 )
 
 

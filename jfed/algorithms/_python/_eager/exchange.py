@@ -78,7 +78,11 @@ class EagerClients(Clients):
             self._results[slot.id] = self._trained(task, slot, params, context)
         result = self._results[slot.id]
         if result.further or result.first is None:
-            what = "further arrays" if result.further else "weights of another number, name or shape than it was sent"
+            what = (
+                "further arrays"
+                if result.further
+                else "weights whose number, names or shapes differ from those it received"
+            )
             self.unaveraged = f"client {slot.id} returns {what}"
         sent = Sent(() if result.first is None else result.first, _handed(result))
         is_compressed = task.compressed and "uplink" in self._method.options
@@ -116,18 +120,19 @@ class EagerClients(Clients):
         if slot.steps != method.steps_of(slot.size) and not result.reads_steps:
             messages.warn(
                 messages.DoubtfulTraining,
-                f"{method.where}: some clients are to take other steps than the work has, as stragglers do, and the "
-                "client in Python does not read them",
-                "Give it the argument `steps`",
+                f"{method.where}: some clients should take a different number of local steps, as stragglers do, but "
+                "the client in plain Python does not read that number",
+                "Add the argument `steps` to the client, and train for that many steps",
             )
             _effects.caveat("its clients do all their work, also where they are to straggle")
         is_changed = attacks or (task.compressed and "uplink" in method.options)
         if is_changed and params is not None and result.weights is not None and result.first is None:
             messages.warn(
                 messages.DoubtfulTraining,
-                f"{method.where}: a client returns weights of other names or shapes than it was sent, so no uplink or "
-                "attack acts on their change",
-                "Return the same weights, and anything else among the further arrays",
+                f"{method.where}: a client returns weights with different names or shapes than it received, so its "
+                "update cannot be computed, and the uplink or attack has no effect",
+                "Return weights like those received, and put anything else in a second result, a dict of further "
+                "arrays",
             )
         if attacks and attack.changes_update and result.further:
             note_once(

@@ -41,7 +41,10 @@ def of_clients(method: Method, state: Tree, examples: Tree, population: Populati
             found |= {i: own} if own[TESTED_EXAMPLES] else {}
     names = dict.fromkeys([TESTED_EXAMPLES, *(name for own in found.values() for name in own)])
     if len(names) == 1:
-        raise ValueError(f"{method.where}(test): no client has a metric of any example. Let them test on test_dataset.")
+        raise ValueError(
+            f"{method.where}(test): no client returned a test metric for any example. Give the clients test examples, "
+            "and make their test return metrics computed on the argument `test_dataset`."
+        )
     return {name: np.array([found.get(i, {}).get(name, np.nan) for i in range(len(population.size))]) for name in names}
 
 

@@ -105,7 +105,9 @@ class _Encoder(_snapshots.Encoder):
         if id(value) in self._made and (type(value) in _FILLED or _is_open(value) or _torch.is_a(value, "Tensor")):
             return ["into", self._made[id(value)], self._of_own(value, path) or self._of_container(value, path)]
         if _torch.is_a(value, "Tensor") and value._backward_hooks:
-            raise _snapshots.NotStorable(f"{path} is a tensor with a hook that no constructor has registered")
+            raise _snapshots.NotStorable(
+                f"{path} is a tensor with a backward hook that was registered outside the constructor"
+            )
         return self._of_own(value, path)
 
     def _of_own(self, value: Any, path: str) -> list | None:
@@ -171,15 +173,18 @@ class _Decoder(_snapshots.Decoder):
     def _given(self, path: str) -> Any:
         values = self._surroundings.values
         if values and path not in values:
-            raise _snapshots.NotStorable(f"state holds {path}, which its constructor has not made this time")
+            raise _snapshots.NotStorable(
+                f"its stored state refers to {path}, which its constructor did not create in this round. Make the "
+                "constructor create the same objects in every round."
+            )
         return values.get(path)
 
     def _found(self, module: str, name: str) -> Any:
         found = _snapshots.class_named(module, name, self._surroundings.classes)
         if found is None or not _is_of_known_code(found):
             raise ValueError(
-                f"A client's stored state holds a {module}.{name}, which is not loaded. Import or define it at the top "
-                "of the method's file, as it was when the run began."
+                f"A client's stored state contains an object of {module}.{name}, which is not imported or defined now. "
+                f"Import or define {name} at the top of the method's file, as when the run began."
             )
         return found
 

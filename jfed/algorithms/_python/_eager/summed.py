@@ -63,8 +63,9 @@ class Summed:
         by_id, like = {reply.id: reply for reply in replies}, _arrays.copied(state.params)
         if any(_arrays.shapes(reply.message) != _arrays.shapes(like) for reply in replies):
             raise ValueError(
-                f"{self._where}: a summation or a server optimizer takes whole models, and a client returns something "
-                "else. Return only its weights, or write the server with in_python(round, ..., client=)."
+                f"{self._where}: a summation or a server optimizer needs the whole model from each client, but a "
+                "client returns something else. Make clients return all their weights and nothing more, or write the "
+                "server with in_python(round, ..., client=)."
             )
         ids = np.asarray(cohort.ids).tolist()
         models = _arrays.stacked([by_id[i].message if i in by_id else like for i in ids], len(ids))
@@ -87,7 +88,7 @@ class Summed:
         labels = _influence.private_labels(program, limits.noise)
         if any(_dependence.dependent(program, [True] * len(program.invars), labels)):
             raise ValueError(
-                f"{self._where}: the noise of its privacy budget does not cover the clients' weights. Pass **options "
-                "on, or give the method privacy=none."
+                f"{self._where}: the DP noise does not cover the clients' weights. In the function that defines your "
+                "method, pass **options on to algorithms.eager, or give the method privacy=none."
             )
         self._checked.add(limits.noise)
