@@ -38,7 +38,10 @@ from jfed._jax import compatibility
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections
 _LOCAL = "127.0.0.1"
-_BY_HAND = "set JAX_COORDINATOR_ADDRESS=HOST:PORT, JFED_PROCESSES and JFED_PROCESS in each process"
+_BY_HAND = (
+    "Set JAX_COORDINATOR_ADDRESS=HOST:PORT, JFED_PROCESSES (the number of processes) and JFED_PROCESS (the index, from "
+    "0) in each process"
+)
 
 
 class _Tasks(NamedTuple):
@@ -77,7 +80,10 @@ def join(*, required: bool = False) -> int:
     if os.environ.get("JFED_CLUSTER") == "0" or (not required if tasks is None else tasks.size == 1):
         return 1
     if compatibility.has_started():
-        raise ValueError("cluster.join: JAX has started already; call it before anything makes an array.")
+        raise ValueError(
+            "cluster.join: JAX has started already, so this process can no longer join a cluster. Call cluster.join() "
+            "at the top of your program, before anything makes a JAX array."
+        )
     _settle(_connected(tasks))
     return _processes.joined()
 
@@ -93,21 +99,30 @@ def _join_unasked(reason_against: str | None) -> None:
             messages.note(f"the {tasks.size} tasks of {tasks.launcher} {text}")
 
     if compatibility.has_started():
-        say("are not joined, since JAX has started; call jfed.cluster.join() before anything makes an array")
+        say(
+            "run separately, since JAX has already started. To join them into one cluster, call jfed.cluster.join() "
+            "before anything makes an array"
+        )
     elif reason_against:
-        say(f"are not joined by default, since {reason_against}; --join-cluster joins them")
+        say(f"run separately by default, since {reason_against}. The option --join-cluster joins them into one cluster")
     elif tasks.launcher == "JFED_PROCESSES":
         join()
     elif (address := _address(tasks)) is None:
-        say("are not joined by default, since it does not name the first node; --join-cluster joins them by mpi4py")
+        say(
+            "run separately by default, since the launcher does not give the address of the first node. The option "
+            "--join-cluster joins them into one cluster, using mpi4py"
+        )
     else:
-        say(f"wait up to {_roll_call.PATIENCE:.0f} s for each other; JFED_CLUSTER=0 keeps them separate")
+        say(
+            f"wait up to {_roll_call.PATIENCE:.0f} s for each other to form one cluster. Set JFED_CLUSTER=0 to run "
+            "them separately"
+        )
         if _roll_call.all_agree(address, [tasks.job, os.getcwd(), *sys.argv], rank=tasks.rank, size=tasks.size):
             join()
             return
         os.environ["JFED_CLUSTER"] = "0"  # so that child processes do not wait again
-        reason = f"not all tasks came to {address} with the same options and working folder"
-        messages.note(f"task {tasks.rank} runs alone, since {reason}; --join-cluster joins them")
+        reason = f"not all tasks connected to {address} with the same options and working folder"
+        messages.note(f"task {tasks.rank} runs alone, since {reason}. The option --join-cluster joins them anyway")
 
 
 def _tasks() -> _Tasks | None:
@@ -150,7 +165,9 @@ def _has_terminal() -> bool:
 def _number(variable: str) -> int:
     value = os.environ.get(variable, "")
     if not value.isdecimal():
-        raise ValueError(f"cluster.join: {variable}={value!r} is no whole number; {_BY_HAND}.")
+        raise ValueError(
+            f"cluster.join: the environment variable {variable}={value!r} is not a whole number. {_BY_HAND}."
+        )
     return int(value)
 
 
@@ -185,11 +202,11 @@ def _connected(tasks: _Tasks | None) -> list[_Seat]:
         jax.distributed.initialize(**arguments)
     except (ValueError, ImportError) as error:
         packages = 'MPI may need `pip install mpi4py`, and Kubernetes `pip install "jax[k8s]"`'
-        raise ValueError(f"cluster.join: no cluster was found ({error}); {_BY_HAND}. {packages}.") from error
+        raise ValueError(f"cluster.join: no cluster was found ({error}). {_BY_HAND}. {packages}.") from error
     except (OSError, jax.errors.JaxRuntimeError) as error:
         raise ConnectionError(
-            f"cluster.join: {str(error).splitlines()[0]}; if the port is taken, set another in JAX_COORDINATOR_PORT, "
-            "or in JAX_COORDINATOR_ADDRESS if you have set that."
+            f"cluster.join: the processes could not connect ({str(error).splitlines()[0]}). If the port is in use, set "
+            "a free one in JAX_COORDINATOR_PORT, or in JAX_COORDINATOR_ADDRESS if you have set that variable."
         ) from error
     if handler is not None and _sigterm.may_handle():
         signal.signal(signal.SIGTERM, handler)  # JAX has put its own, with which the process would go on

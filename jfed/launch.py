@@ -50,10 +50,10 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
     Returns 0, or the exit code of the process that failed first; 128 + n if signal n ended it or the caller.
     """
     for name, value in (("processes", processes), ("devices_per_process", devices_per_process)):
-        _validate.at_least_one("launch", name, value, "2 is a rehearsal")
+        _validate.at_least_one("launch", name, value, "use 2, for example, for a small test")
     script = str(_files.located(script))
     if not Path(script).is_file():
-        raise ValueError(f"launch(script={script!r}): there is no such file; give the path of a Python script.")
+        raise ValueError(f"launch(script={script!r}): there is no such file. Give the path of a Python script.")
 
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -81,7 +81,7 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
             waits = [threads.submit(child.wait) for child in children]
             failed = next((waits.index(wait) for wait in as_completed(waits) if wait.result()), None)
         except KeyboardInterrupt as interrupt:
-            print(f"launch: interrupted; ending {processes} processes.", file=sys.stderr)
+            print(f"launch: interrupted, so the {processes} processes are being stopped.", file=sys.stderr)
             grace = _SAVING if signal.SIGTERM in interrupt.args else _GRACE
             return 128 + (signal.SIGTERM if signal.SIGTERM in interrupt.args else signal.SIGINT)
         finally:
@@ -98,7 +98,11 @@ def run(script: str, arguments: Sequence[str] = (), *, processes: int, devices_p
                 print(f"[{i}] {line}", file=sys.stderr)
     code = children[failed].returncode
     reason = f"exit code {code}" if code > 0 else f"signal {signal.Signals(-code).name}"
-    print(f"launch: process {failed} of {processes} ended with {reason}; the others were ended.", file=sys.stderr)
+    print(
+        f"launch: process {failed} of {processes} ended with {reason}, so the other processes were stopped. Look for "
+        "the cause in the output above.",
+        file=sys.stderr,
+    )
     return code if code > 0 else 128 - code
 
 

@@ -49,14 +49,19 @@ def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)
         _virtual.say_that_nothing_is_sent()
     shape = (_processes.device_count(),) if shape is None else tuple(np.atleast_1d(shape).tolist())
     if not shape or len(shape) != len(names):
-        raise ValueError(f"make(shape={shape}, names={tuple(names)}): there must be an axis, and one name for each.")
+        raise ValueError(
+            f"make(shape={shape}, names={tuple(names)}): there must be an axis, and one name for each axis. Give shape "
+            "and names the same length, as in make((2, 4), ('data', 'tensor'))."
+        )
     needed = int(np.prod(shape))
     if min(shape) < 1:
-        raise ValueError(f"make(shape={shape}): an axis has no devices. Give sizes of at least 1.")
+        raise ValueError(
+            f"make(shape={shape}): an axis of this shape has no devices. Give every axis a size of at least 1."
+        )
     available = _virtual.devices(needed)
     if needed > len(available):
         raise ValueError(
-            f"make(shape={shape}): needs {needed} devices and there are {len(available)}. "
+            f"make(shape={shape}): this mesh needs {needed} devices and there are {len(available)}. "
             f"{_virtual.how_to_get(needed)}, or give a smaller shape."
         )
     _machine.avoid_hanging_cache()
@@ -81,18 +86,24 @@ def from_text(text: str, axes: Sequence[str]) -> Mesh:
 
 def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
     """Like `from_text`, but returns the sizes of the named axes, in the order of the text."""
-    where, cure = f"mesh={text!r}", f"write {axes[0]}=2,{axes[-1]}=2"
+    where, cure = f"mesh={text!r}", f"Write for example {axes[0]}=2,{axes[-1]}=2"
     sizes: dict[str, int] = {}
     for part in text.split(","):
         axis, _, size = (word.strip() for word in part.partition("="))
         if axis not in axes or axis in sizes:
-            raise ValueError(f"{where}: {axis!r} must be one of {', '.join(axes)}, each once; {cure}.")
+            raise ValueError(
+                f"{where}: the axis {axis!r} is unknown or repeated. Each axis must be one of {', '.join(axes)}, and "
+                f"appear only once. {cure}."
+            )
         if not size.isdecimal() or int(size) < 1:
-            raise ValueError(f"{where}: {axis}={size} must be a whole number of at least 1; {cure}.")
+            raise ValueError(f"{where}: the size in {axis}={size} must be a whole number of at least 1. {cure}.")
         sizes[axis] = int(size)
     each, left = divmod(math.prod(sizes.values()), _processes.joined())
     if left:
-        raise ValueError(f"{where}: each process needs as many devices; take a multiple of {_processes.joined()}.")
+        raise ValueError(
+            f"{where}: the mesh's devices cannot be divided evenly among the {_processes.joined()} processes. Choose "
+            f"axis sizes whose product is a multiple of {_processes.joined()}."
+        )
     forced = re.findall(r"xla_force_host_platform_device_count=(\d+)", os.environ.get("XLA_FLAGS", ""))
     is_open = _processes.joined() > 1 or each > max(jax.config.jax_num_cpu_devices, *map(int, forced), 1)
     if is_open and each <= _virtual.MOST and not compatibility.has_started():
@@ -146,8 +157,9 @@ def use_cores(count: int | None = None) -> None:
         have = len(jax.local_devices(backend="cpu"))
         if count not in (None, have):
             raise ValueError(
-                f"use_cores(count={count}): JAX has started with {have} CPU devices; call it before anything "
-                "makes an array."
+                f"use_cores(count={count}): JAX has started with {have} CPU devices, and that number can no longer "
+                "change. Call use_cores at the top of your program, before anything makes a JAX array (in a notebook, "
+                "restart the kernel first)."
             ) from None
 
 
@@ -165,7 +177,10 @@ def _be_patient() -> None:
 def devices_along(where: str, mesh: Mesh, axis: str) -> int:
     """Returns the number of devices of a mesh along an axis, or raises a `ValueError` for the function `where`."""
     if axis not in mesh.axis_names:
-        raise ValueError(f"{where}(axis={axis!r}): the mesh has axes {mesh.axis_names}; name one of them.")
+        raise ValueError(
+            f"{where}(axis={axis!r}): the mesh has axes {mesh.axis_names}, and {axis!r} is not among them. Give one of "
+            "these names as axis=."
+        )
     _explicit.check_free(where, mesh, [axis])
     return mesh.shape[axis]
 

@@ -37,8 +37,10 @@ def warn_of_copies(where: str, frozen: Tree) -> None:
     if tree.nbytes(whole) > _LARGE and compatibility.copies_constants():
         messages.warn(
             messages.SlowOrLarge,
-            f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles",
-            "Upgrade to 0.12, or set JAX_USE_SIMPLIFIED_JAXPR_CONSTANTS=1 before importing it",
+            f"{where}: JAX {jax.__version__} copies the frozen model into every program that it compiles, which costs "
+            "memory and time",
+            "Upgrade JAX to 0.12, or set the environment variable JAX_USE_SIMPLIFIED_JAXPR_CONSTANTS=1 before "
+            "importing JAX",
         )
 
 

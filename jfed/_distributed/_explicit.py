@@ -58,8 +58,9 @@ def check_free(where: str, mesh: Any, axes: Iterable[str]) -> None:
     is_other_mesh = not mesh.shape.items() <= around.shape.items()
     if is_other_mesh or any(name in around.manual_axes and mesh.shape[name] > 1 for name in axes):
         raise ValueError(
-            f"{where}(mesh={dict(mesh.shape)}): it runs inside a shard_map or pmap over {around.manual_axes}, which "
-            "leaves it no devices to split over. Call it outside that map, or take jax.vmap in place of the map."
+            f"{where}(mesh={dict(mesh.shape)}): this call is inside a shard_map or pmap over {around.manual_axes}, "
+            "which leaves it no devices to split over. Move the call outside that map, or replace that map with "
+            "jax.vmap."
         )
 
 

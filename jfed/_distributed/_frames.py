@@ -78,7 +78,7 @@ class Frames(Connection):
         try:
             pages = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)  # which take memory only once they are written
         except (OSError, OverflowError):
-            raise Nonsense(f"a message of {size} bytes, which no memory holds") from None
+            raise Nonsense(f"a message of {size} bytes, which is too large for this machine's memory") from None
         for chunk in self._chunks(size):
             pages.write(chunk)
         return memoryview(pages).toreadonly()

@@ -18,7 +18,10 @@ def of_server(where: str, tls: tuple[File, File] | ssl.SSLContext) -> ssl.SSLCon
     if isinstance(tls, ssl.SSLContext) and tls.protocol != ssl.PROTOCOL_TLS_CLIENT:
         return tls
     if not isinstance(tls, tuple | list) or len(tls) != 2:
-        raise ValueError(f"{where}(tls={tls!r}): give two PEM files, (certificate, key), or a server's ssl.SSLContext.")
+        raise ValueError(
+            f"{where}(tls={tls!r}): a server needs its certificate and private key. Either give two PEM files as a "
+            "pair (certificate, key), or give a server-side ssl.SSLContext."
+        )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     return with_certificate(context, where, "tls", tls)
@@ -37,21 +40,25 @@ def with_certificate(context: ssl.SSLContext, where: str, option: str, files: tu
       The same context.
     """
     if not isinstance(files, tuple | list) or len(files) != 2:
-        raise ValueError(f"{where}({option}={files!r}): give two PEM files, (certificate, key).")
+        raise ValueError(
+            f"{where}({option}={files!r}): it needs a certificate and its private key, so give two PEM files as a pair "
+            "(certificate, key)."
+        )
     certificate, key = map(_files.located, files)
 
     def refuse_password() -> NoReturn:  # OpenSSL would ask for it at a terminal, which a job does not have
         raise ValueError(
-            f"{where}({option}=({certificate}, {key})): the key has a password; give tls= an ssl.SSLContext that has "
-            "loaded both by load_cert_chain(certificate, key, password)."
+            f"{where}({option}=({certificate}, {key})): the key has a password, which jfed cannot ask for. Load both "
+            "files into an ssl.SSLContext with load_cert_chain(certificate, key, password), and give that context as "
+            "tls=."
         )
 
     try:
         context.load_cert_chain(certificate, key, refuse_password)
     except OSError as error:
         raise ValueError(
-            f"{where}({option}=({certificate}, {key})): they cannot be loaded ({error}); give the PEM files of a "
-            "certificate and of its own private key."
+            f"{where}({option}=({certificate}, {key})): these files cannot be loaded ({error}). Give the PEM files of "
+            "a certificate and of its own private key."
         ) from None
     return context
 
@@ -62,8 +69,8 @@ def demanding_certificates(context: ssl.SSLContext, where: str, authority: File)
         context.load_verify_locations(_files.located(authority))
     except (OSError, TypeError) as error:
         raise ValueError(
-            f"{where}(authority={authority}): it cannot be loaded ({error}); give the PEM file of the authority that "
-            "has signed the nodes' certificates."
+            f"{where}(authority={authority}): this file cannot be loaded ({error}). Give the PEM file of the "
+            "certificate authority that signed the nodes' certificates."
         ) from None
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -75,19 +82,19 @@ def of_member(where: str, tls: File | ssl.SSLContext) -> ssl.SSLContext:
     if isinstance(tls, ssl.SSLContext):
         if not tls.check_hostname:  # which `ssl` allows only together with a check of the certificate
             raise ValueError(
-                f"{where}(tls=...): this context does not check the server's certificate and name; make it with "
-                "ssl.create_default_context()."
+                f"{where}(tls=...): this SSLContext does not check the server's certificate and host name, so anyone "
+                "could pose as the server. Make the context with ssl.create_default_context()."
             )
         return tls
-    cure = "give the PEM file of the server's certificate, or of the authority that signed it"
+    cure = "Give the PEM file of the server's certificate, or of the authority that signed it"
     if not isinstance(tls, File):
-        raise ValueError(f"{where}(tls={tls!r}): {cure}.")
+        raise ValueError(f"{where}(tls={tls!r}): it must be a path or an ssl.SSLContext. {cure}.")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold any certificate of the server's chain
     try:
         context.load_verify_locations(_files.located(tls))
     except OSError as error:
-        raise ValueError(f"{where}(tls={tls}): it cannot be loaded ({error}); {cure}.") from None
+        raise ValueError(f"{where}(tls={tls}): this file cannot be loaded ({error}). {cure}.") from None
     return context
 
 

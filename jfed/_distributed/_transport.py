@@ -41,9 +41,14 @@ _CHALLENGE = "md5" if sys.version_info < (3, 12) else "sha256"  # of multiproces
 _HANDSHAKE = 10.0  # seconds
 _HELLO = 2**24  # bytes of a greeting, at most
 _ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without TLS
-_TAKEN = "another process has joined with the same number or name; give each its own, and start this one again."
-_BOTH_TLS = "give tls= on both sides, with certificates that they trust."
-_CREDENTIAL = "A server with authority= needs a node's credential= to be a valid certificate of that authority."
+_TAKEN = (
+    "another process has joined with the same number or name, so the earlier process was disconnected. Give each "
+    "process its own number or name, and restart the earlier one."
+)
+_BOTH_TLS = "Give tls= on both sides, with certificates that the other side trusts."
+_CREDENTIAL = (
+    "A server with authority= also needs a node's credential= to be a valid certificate signed by that authority."
+)
 _GOODBYE = 5.0  # seconds that members have to close their connections
 _BEAT = 0.5  # seconds between messages of a member that compiles
 _PROBES = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
@@ -227,21 +232,26 @@ def join(
                 failed.pop_all()
                 return line
         except (AuthenticationError, AssertionError):  # Python 3.11 asserts that the other side opens with a challenge
-            raise ConnectionError(f"{where}: the server there has another authkey; give both the same.") from None
+            raise ConnectionError(
+                f"{where}: the server there has another authkey. Give the server and this process the same authkey."
+            ) from None
         except ssl.SSLCertVerificationError as error:
             raise ConnectionError(
-                f"{where}: the server's certificate is refused ({error.verify_message}); give tls= that certificate or "
-                "its authority's, and an address that it names in its subjectAltName."
+                f"{where}: the server's certificate is refused ({error.verify_message}). Give tls= the server's "
+                "certificate or that of its authority, and connect to an address that the certificate lists in its "
+                "subjectAltName."
             ) from None
         except ssl.SSLError as error:
-            raise ConnectionError(f"{where}: TLS has failed ({error.reason}); {_BOTH_TLS} {_CREDENTIAL}") from None
+            raise ConnectionError(f"{where}: TLS has failed ({error.reason}). {_BOTH_TLS} {_CREDENTIAL}") from None
         except LOST as error:
             may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
             if not may_return or time.monotonic() > deadline:
-                cure = "start it first, or correct the address"
-                raise ConnectionError(f"{where}: no server answers there ({error}); {cure}.") from None
+                cure = "Start the server first, or correct the address"
+                raise ConnectionError(f"{where}: no server answers there ({error}). {cure}.") from None
             time.sleep(0.05)
-    raise ConnectionError(f"{where}: the server there takes only TLS; give tls= its certificate.")
+    raise ConnectionError(
+        f"{where}: the server there accepts only TLS connections. Give tls= the PEM file of the server's certificate."
+    )
 
 
 class Members:
@@ -348,7 +358,7 @@ class Members:
             try:
                 if self._tls is not None:
                     if not line.poll(_HANDSHAKE):
-                        self._tell(f"a process without TLS was turned away; {_BOTH_TLS}")
+                        self._tell(f"a process without TLS was turned away. {_BOTH_TLS}")
                         line.send_bytes(_ONLY_TLS)
                         return
                     line.encrypt(self._tls)
@@ -376,13 +386,18 @@ class Members:
                 line.post(REFUSED, payload=why.encode())
                 self._tell(f"process {hello.number} was turned away: {why}")
             except (AuthenticationError, AssertionError):
-                self._tell("a process with another authkey was turned away; give both sides the same.")
+                self._tell(
+                    "a process with another authkey was turned away. Give that process the same authkey as the server."
+                )
             except ssl.SSLError as error:
                 reason = getattr(error, "verify_message", None) or error.reason
-                self._tell(f"a connection was turned away, since TLS has failed ({reason}); {_BOTH_TLS}")
+                self._tell(f"a connection was turned away, since TLS has failed ({reason}). {_BOTH_TLS}")
                 line.linger()
             except LOST:
-                self._tell("a connection that did not speak the protocol of this version of jfed was ignored.")
+                self._tell(
+                    "the server ignored a connection that did not follow the protocol of this version of jfed. If that "
+                    "was one of your processes, install the same version of jfed there."
+                )
 
     def _reassure(self) -> None:
         while not self._over.wait(self.beat):
@@ -397,13 +412,17 @@ def check_key(where: str, authkey: bytes, least: int) -> None:
     """Raises a `ValueError` if a key is no bytes or too short, or if this machine cannot prove it, as with FIPS."""
     if not isinstance(authkey, bytes) or len(authkey) < least:
         given = f"{len(authkey)} bytes" if isinstance(authkey, bytes) else f"type {type(authkey).__name__}"
-        raise ValueError(f"{where}(authkey of {given}): give at least {least} bytes, such as secrets.token_bytes(16).")
+        raise ValueError(
+            f"{where}(authkey of {given}): authkey must be a bytes object of length at least {least}. Make one with "
+            "secrets.token_bytes(16), and give the same key to the server and to all processes that connect to it."
+        )
     try:
         hmac.new(b"key", b"message", _CHALLENGE)
     except ValueError:
         raise ValueError(
-            f"{where}: this machine refuses {_CHALLENGE.upper()}, which Python {sys.version_info[0]}."
-            f"{sys.version_info[1]} proves the authkey by; take Python 3.12 or newer on all machines."
+            f"{where}: this machine refuses the hash function {_CHALLENGE.upper()}, which Python "
+            f"{sys.version_info[0]}.{sys.version_info[1]} uses to verify the authkey. Use Python 3.12 or newer on all "
+            "machines."
         ) from None
 
 
@@ -438,5 +457,5 @@ def unpacked(data: bytes | memoryview) -> list[np.ndarray]:
         if place != len(data):
             raise ValueError(f"{len(data)} bytes instead of {place}")
     except Exception as error:  # of odd bytes, JSON and numpy make errors of many kinds
-        raise Nonsense(f"a message without arrays of jfed ({type(error).__name__}: {error})") from error
+        raise Nonsense(f"a message without arrays in jfed's format ({type(error).__name__}: {error})") from error
     return arrays

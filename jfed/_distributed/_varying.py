@@ -95,8 +95,9 @@ def _with_own_types(where: str, function: Callable, args: tuple, axis: str) -> T
         return function(*args)
     except (TypeError, AssertionError, _UsedAxisError) as error:  # JAX asserts at a sum over an axis of `vmap`
         raise _UsedAxisError(
-            f"{where}: its loss or another part uses the axis {axis!r}, which a shard_map with check_vma=True does not "
-            "allow here. Take jfed.mesh.shard_map, and communicate through jfed.parallel.conjugate."
+            f"{where}: its loss or another of your functions uses the axis {axis!r} in a collective, which fails here "
+            "inside a shard_map with check_vma=True. Use jfed.mesh.shard_map instead, and communicate with the "
+            "functions of jfed.parallel.conjugate."
         ) from error
 
 

@@ -41,15 +41,15 @@ def how_to_get(needed: int) -> str:
     elif not _machine.can_call_host():
         steps.insert(0, "add ',cpu' to JAX_PLATFORMS")
     advice = " and ".join(steps)
-    return f"{advice[0].upper()}{advice[1:]}, for virtual devices of the CPU"
+    return f"{advice[0].upper()}{advice[1:]} to get virtual CPU devices"
 
 
 @functools.cache
 def say_that_nothing_is_sent() -> None:
     """Says once that collectives run on a mesh of one device."""
     messages.note(
-        "The mesh has one device, so its collectives send nothing. For four, call jfed.mesh.use_cores(4) before JAX "
-        "starts and give mesh.make the shape (4,), or give compare devices=4"
+        "The mesh has one device, so its collectives send nothing. To simulate four devices, call "
+        "jfed.mesh.use_cores(4) before JAX starts and use mesh.make((4,), ...), or pass devices=4 to compare"
     )
 
 
@@ -63,4 +63,4 @@ def _replace_accelerators(needed: int) -> bool:
 @functools.cache
 def _say_that_they_replace(needed: int) -> None:
     accelerators = f"{jax.device_count()} x {jax.devices()[0].device_kind}"
-    messages.note(f"{needed} devices are needed and this machine has {accelerators}, so virtual CPU devices compute")
+    messages.note(f"{needed} devices are needed and this machine has {accelerators}, so jfed uses virtual CPU devices")

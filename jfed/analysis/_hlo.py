@@ -36,7 +36,9 @@ class _Body(NamedTuple):
 def sends(text: str, trips: int | None) -> tuple[int, list[tuple[Sent, int]]]:
     """Returns the number of devices, the operations that send, and how often each is executed."""
     if not text.startswith("HloModule"):
-        raise ValueError("compiled(text): this is no HLO; pass jax.jit(f).lower(x).compile().as_text().")
+        raise ValueError(
+            "compiled(text): this text is not a compiled HLO module. Pass jax.jit(f).lower(x).compile().as_text()."
+        )
     head = text.split("\n", 1)[0]
     n = math.prod(map(int, re.findall(r"(?:num_partitions|replica_count)=(\d+)", head)))
     bodies, main = _parsed(text)
@@ -99,7 +101,10 @@ def same_in_all(where: str, branches: list[list[tuple[Sent, int]]]) -> list[tupl
         return sum((np.stack([send.sent, send.received]) * times for send, times in branch), start=np.zeros((), int))
 
     if any(np.any(both_ways(branch) != both_ways(branches[0])) for branch in branches):
-        raise ValueError(f"{where}: branches send differently; count a program with one of them only.")
+        raise ValueError(
+            f"{where}: the branches of a cond or switch send different amounts of data, so there is no single count. "
+            "Count each branch as a separate program."
+        )
     return branches[0] if branches else []
 
 
@@ -129,7 +134,10 @@ def _groups(n: int, rest: str) -> list:
         mesh, axes = re.fullmatch(r"mesh\[(.*?)\](.*)", text).groups()
         sizes, along = dict(re.findall(r"'([^']+)'=(\d+)", mesh)), re.fullmatch(r" \{((?:'[^']+',?)+)\}", axes)
         if not along or math.prod(map(int, sizes.values())) != n:
-            raise ValueError(f"compiled(text): groups of devices written in an unknown way: {text}; use traced.")
+            raise ValueError(
+                f"compiled(text): jfed cannot parse how this program writes its groups of devices ({text}). Count the "
+                "function with count.traced instead."
+            )
         return groups({k: int(v) for k, v in sizes.items()}, re.findall(r"'([^']+)'", along[1])).tolist()
     if text.startswith("{"):
         return [_numbers(group) for group in re.findall(r"\{([\d, ]+)\}", text)]
@@ -145,7 +153,10 @@ def _turns(bodies, where, op, test, inner, trips) -> int:
         return int(noted[1])
     counted = _counted(bodies, where, op, test, inner)
     if counted is None and trips is None:
-        raise ValueError("compiled(trips=None): a loop sends, and its text has no trip count; give it as trips=.")
+        raise ValueError(
+            "compiled(trips=None): a loop communicates, but the HLO text does not say how often it runs. Give its "
+            "number of iterations as trips=."
+        )
     return trips if counted is None else counted
 
 

@@ -28,7 +28,10 @@ def trace(where: str, f: Callable, args: Sequence[Any]) -> Jaxpr:
     """Returns the jaxpr of `f(*args)`; args may be `jax.ShapeDtypeStruct`s."""
     jaxpr = jax.make_jaxpr(f)(*args).jaxpr
     if not bodies.find(jaxpr, bodies.ShardMap):
-        raise ValueError(f"{where}(f): f does not call jax.shard_map, where devices communicate; wrap f in one.")
+        raise ValueError(
+            f"{where}(f): f does not call jax.shard_map, so it has no communication between devices to analyse. Wrap f "
+            "in a jax.shard_map."
+        )
     return jaxpr
 
 
@@ -136,7 +139,8 @@ def least(kind: str, n: int, groups: Iterable[Iterable[int]], k: int) -> Sent:
 def unknown(where: str, kind: str) -> ValueError:
     """Returns the error for an operation that cannot be counted."""
     return ValueError(
-        f"{where}: the bytes that {kind} sends are not known; use ppermute, psum, all_gather or all_to_all."
+        f"{where}: jfed cannot count the bytes that the operation {kind} sends. Write the communication with ppermute, "
+        "psum, all_gather or all_to_all instead."
     )
 
 

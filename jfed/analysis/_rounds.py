@@ -50,7 +50,10 @@ def devices_of(where: str, jaxpr: Jaxpr) -> int:
     """Returns the number of devices, which must be the same in all meshes of a program."""
     sizes = {mapped.mesh.size for mapped in bodies.find(jaxpr, bodies.ShardMap)}
     if len(sizes) > 1:
-        raise ValueError(f"{where}(f): its meshes have {sorted(sizes)} devices; count the parts of f one by one.")
+        raise ValueError(
+            f"{where}(f): f uses meshes of {sorted(sizes)} devices, but all meshes must have the same size to be "
+            "counted together. Split f into one function per mesh, and count these one by one."
+        )
     return sizes.pop()
 
 
@@ -114,7 +117,8 @@ def _equation(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple, depths: list[in
         return _program(analysis, body, mapped_in(eqn, mapped), depths)
     if _communicates(eqn):
         raise ValueError(
-            f"traced(f): it sends within {eqn.primitive.name!r}, which cannot be followed; call it outside."
+            f"traced(f): f communicates inside the operation {eqn.primitive.name!r}, which jfed cannot look into. Move "
+            "the collective out of that operation."
         )
     return Followed([latest] * len(eqn.outvars), [])
 
@@ -150,8 +154,8 @@ def _while(analysis: _Analysis, eqn: JaxprEqn, loop: bodies.While, mapped: tuple
     trips = analysis.trips if trips is None else trips
     if sends and trips is None:
         raise ValueError(
-            f"traced(trips=None): a while loop sends ({_jaxpr.source(eqn) or 'unknown line'}), and its number of "
-            "iterations is not known; give it as trips=, or use fori_loop with numbers that are not traced."
+            f"traced(trips=None): a while loop communicates ({_jaxpr.source(eqn) or 'unknown line'}), but its number "
+            "of iterations is not known. Give that number as trips=, or use fori_loop with Python integers as bounds."
         )
 
     def once(carry: Sequence[int]) -> Followed:
@@ -195,8 +199,9 @@ def _cond(analysis: _Analysis, eqn: JaxprEqn, cond: bodies.Cond, mapped: tuple, 
         branches = [max(branches, key=lambda one: np.max(sum(analysis.sends[place].sent for _, place in one.events)))]
     if any(Counter(one.events) != Counter(branches[0].events) for one in branches):
         raise ValueError(
-            f"traced(f): branches of a cond or switch send differently ({_jaxpr.source(eqn) or 'unknown line'}); "
-            "count a program with one of them only."
+            "traced(f): the branches of a cond or switch send different messages "
+            f"({_jaxpr.source(eqn) or 'unknown line'}), so there is no single count. Count each branch as a separate "
+            "program."
         )
     return Followed(
         [max(go, *depth) for depth in zip(*(one.depths for one in branches), strict=True)], branches[0].events
@@ -208,11 +213,14 @@ def _sent(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple) -> int:
     mesh, manual = mapped
     kind, axes, among = _jaxpr.name(eqn), _jaxpr.axes(eqn), eqn.params.get("axis_index_groups")
     if mesh is None or not set(axes) <= set(manual):
-        raise ValueError(f"traced(f): {kind} over {axes} is outside of a shard_map over them; call it in one.")
+        raise ValueError(
+            f"traced(f): f calls {kind} over the axes {axes} outside a shard_map over these axes. Move that call into "
+            "such a shard_map."
+        )
     if any(size > 1 for axis, size in dict(mesh.shape).items() if axis not in manual):
         raise ValueError(
-            f"traced(f): shard_map maps only {sorted(manual)} of {tuple(mesh.shape)}; map all axes, since sharding "
-            "along others is not known before compilation."
+            f"traced(f): the shard_map maps only {sorted(manual)} of the mesh's axes {tuple(mesh.shape)}, and the "
+            "sharding along the others is not known before compilation. Let it map all axes, or use count.lowered."
         )
     k = nbytes([atom.aval for atom in eqn.invars])
     key = kind, axes, tuple(mesh.shape.items()), k, str(among), eqn.params.get("perm")
@@ -221,7 +229,10 @@ def _sent(analysis: _Analysis, eqn: JaxprEqn, mapped: tuple) -> int:
             rows = groups(dict(mesh.shape), sorted(axes, key=tuple(mesh.shape).index))
             pairs = np.asarray(eqn.params["perm"], np.int64).reshape(-1, 2)
             if pairs.size and not 0 <= pairs.min() <= pairs.max() < rows.shape[1]:
-                raise ValueError(f"traced(f): ppermute over {axes} names devices it has not; see lint.check.")
+                raise ValueError(
+                    f"traced(f): a ppermute over {axes} names a device that does not exist on these axes. Run "
+                    "analysis.lint.check on f to find the line, and correct its perm."
+                )
             came = permuted(analysis.devices, rows[:, pairs], k)
         elif (collective := "all_reduce" if kind in _jaxpr.REDUCES else kind.removesuffix("_invariant")) in COLLECTIVES:
             rows = groups(dict(mesh.shape), axes)

@@ -73,7 +73,10 @@ def _groups(symbols: dict[str, Any], attribute: Any) -> list:
         return [[device for device in group if device >= 0] for group in np.array(attribute).tolist()]
     mesh = str(symbols[re.findall(r"mesh = @([\w.]+)", text)[0]])
     if "sub_axis" in text or "device_ids" in mesh:
-        raise ValueError(f"lowered(f): groups of devices written in an unknown way: {text}; use traced.")
+        raise ValueError(
+            f"lowered(f): jfed cannot parse how this program writes its groups of devices ({text}). Count the function "
+            "with count.traced instead."
+        )
     sizes = dict(re.findall(r'"([^"]+)"=(\d+)', mesh))
     return groups({name: int(size) for name, size in sizes.items()}, re.findall(r'name = "([^"]+)"', text)).tolist()
 
@@ -94,7 +97,9 @@ def _turns(op: Any, asks: bool) -> int:
                 begin, end = _number(op.operands[place]), _number(end)
                 if counts and step is not None and step > 0 and begin is not None and end is not None:
                     return max(_TURNS[direction](end - begin, step), 0)
-    raise ValueError("lowered(f): a while loop sends, and its iterations are not counted; give trips=.")
+    raise ValueError(
+        "lowered(f): a while loop communicates, but its number of iterations is not known. Give that number as trips=."
+    )
 
 
 def _last(block: Any) -> Any:

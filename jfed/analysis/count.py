@@ -72,7 +72,7 @@ def over(f: Callable, n: int, x: Tree) -> tuple[Callable, Tree]:
       `(program, shapes)`, where `shapes` describes the operands of all devices. Pass both to `traced`, `lowered`,
       `lint.check` or a compiler.
     """
-    _validate.at_least_one("over", "n", n, "a good start is 8")
+    _validate.at_least_one("over", "n", n, "give the number of devices, such as 8")
     devices = AbstractMesh((int(n),), ("devices",), axis_types=(AxisType.Auto,))
     spec = PartitionSpec("devices")
 
@@ -129,7 +129,12 @@ def traced(f: Callable, *args: Any, trips: int | None = None) -> Counted:
     array([0])
     """
     if trips is not None:
-        _validate.at_least_one("traced", "trips", trips, "leave it out if no while loop sends")
+        _validate.at_least_one(
+            "traced",
+            "trips",
+            trips,
+            "give the number of iterations of while loops that communicate, or leave it out if there are none",
+        )
     return _of_events(*_rounds.follow(_jaxpr.trace("traced", f, args), trips))
 
 
@@ -190,7 +195,12 @@ def compiled(text: str, *, trips: int | None = None) -> Counted:
     array([0])
     """
     if trips is not None:
-        _validate.at_least_one("compiled", "trips", trips, "leave it out if the text has the trip counts of loops")
+        _validate.at_least_one(
+            "compiled",
+            "trips",
+            trips,
+            "give the number of iterations of loops that communicate, or leave it out if the HLO text states them",
+        )
     n, sends = _hlo.sends(text, trips)
     asynchronous = sum(times for send, times in sends if send.pairs is not None and not send.waits)
     return _added(n, sends)._replace(asynchronous=asynchronous)

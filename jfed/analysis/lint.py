@@ -70,13 +70,14 @@ def require(f: Callable, *args: Any) -> None:
 def _divergent(eqn: JaxprEqn, context: Context) -> Iterator[Finding]:
     """Finds a collective that some devices may execute and others not."""
     for kind, disagreed in context.conditions if _jaxpr.is_collective(eqn) else ():
-        what = "a while loop whose length" if kind == "while" else "a cond or switch whose predicate"
+        what = "a while loop whose number of iterations" if kind == "while" else "a cond or switch whose predicate"
         if waiting := disagreed & {*_jaxpr.axes(eqn)}:
             yield Finding(
                 "divergent collective",
-                f"{_jaxpr.word(eqn)} over {_listed(_jaxpr.axes(eqn))} in {what} may differ along "
-                f"{_listed(waiting)}, so that some devices wait for others forever; call the collective outside "
-                "and choose by jnp.where, or make the condition equal on all devices with lax.pmax over the axis.",
+                f"{_jaxpr.word(eqn)} over {_listed(_jaxpr.axes(eqn))} is inside {what} may differ along "
+                f"{_listed(waiting)}, so some devices may wait for the others forever. Move the collective out and "
+                "select its result with jnp.where, or make the condition equal on all devices with lax.pmax over the "
+                "axis.",
                 context.line(eqn),
             )
 
@@ -91,15 +92,15 @@ def _not_a_permutation(eqn: JaxprEqn, context: Context) -> Iterator[Finding]:
         if twice := numbers[times > 1].tolist():
             yield Finding(
                 "not a permutation",
-                f"in a ppermute over {_listed(axes)} device {_listed(twice)} {word} more than once; "
-                "take turns, one ppermute each.",
+                f"in a ppermute over {_listed(axes)}, device {_listed(twice)} {word} more than once. Split it into "
+                f"several ppermute calls, in each of which a device {word} at most once.",
                 context.line(eqn),
             )
     if strange := np.unique(pairs[(pairs < 0) | (pairs >= n)]).tolist():
         yield Finding(
             "not a permutation",
-            f"a ppermute over {_listed(axes)} names device {_listed(strange)} of {n}, numbered from 0; "
-            "take numbers modulo lax.axis_size.",
+            f"a ppermute over {_listed(axes)} names device {_listed(strange)}, but the {n} devices are numbered 0 to "
+            f"{n - 1}. Compute the device numbers modulo lax.axis_size.",
             context.line(eqn),
         )
 
@@ -112,16 +113,25 @@ def _summed_twice(eqn: JaxprEqn, jaxpr: Jaxpr, ins: list[Value], context: Contex
     if context.backward or not again | of_sum or (not derived and _is_mean(eqn, jaxpr, context.devices_along(axes))):
         return
     if derived:
-        what = "a gradient that JAX has summed over it already, since its parameters are equal on all devices"
-        cure = "differentiate with respect to lax.pcast(parameters, axis, to='varying'), or omit this sum"
+        what = (
+            "a gradient that JAX has summed over this axis already, because its parameters are replicated on all "
+            "devices"
+        )
+        cure = "Remove this sum, or differentiate with respect to lax.pcast(parameters, axis, to='varying')"
     elif of_sum:
-        what = "the gradient of a loss that is a sum or mean over it, so that each device has n times its part"
-        cure = "take lax.pmean, or differentiate the device's own loss"
+        what = (
+            "the gradient of a loss that is already a sum or mean over this axis, so the result is too large by a "
+            "factor of the number of devices"
+        )
+        cure = "Use lax.pmean for the gradient, or differentiate each device's own loss"
     else:
-        what, cure = "a value that a sum or gather over it has made equal on all devices", "omit this sum"
+        what, cure = (
+            "a value that is already equal on all devices after an earlier sum or gather over this axis",
+            "Remove this second sum",
+        )
     called = eqn.params["name"] if called_collective(eqn)[0] else _jaxpr.word(eqn)
     yield Finding(
-        "summed twice", f"{called} over {_listed(derived or of_sum or again)} of {what}; {cure}.", context.line(eqn)
+        "summed twice", f"{called} over {_listed(derived or of_sum or again)} sums {what}. {cure}.", context.line(eqn)
     )
 
 

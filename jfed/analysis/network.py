@@ -205,14 +205,14 @@ def _routed(where: str, counted: Counted, network: Network) -> Iterator[tuple[li
     """Yields `(routes, sizes, times)` of every step."""
     if counted.steps is None or counted.opaque:
         raise ValueError(
-            f"{where}(counted): it does not contain which messages travel; count a program of permutes with "
-            "count.traced or, if it has a collective of XLA such as the psum of a loss, its all-reduce alone with "
-            "count.all_reduce."
+            f"{where}(counted): this count does not say which messages travel between which devices. Use count.traced "
+            "on a program that only uses ppermute, or, if it also has an XLA collective such as psum, count its "
+            "all-reduce alone with count.all_reduce."
         )
     if counted.sent.size != network.devices:
         raise ValueError(
-            f"{where}(counted of {counted.sent.size} devices, network of {network.devices}): "
-            "describe a network with as many devices."
+            f"{where}(counted of {counted.sent.size} devices, network of {network.devices}): the program and the "
+            f"network must have the same number of devices. Describe a network with {counted.sent.size} devices."
         )
     way = functools.cache(network.way)
     for step in counted.steps:
@@ -222,8 +222,13 @@ def _routed(where: str, counted: Counted, network: Network) -> Iterator[tuple[li
 def _check(where: str, *links: tuple[float, float], **counts: int) -> None:
     """Checks the alpha and beta of each kind of link, and numbers of devices."""
     for name, count in counts.items():
-        _validate.at_least_one(where, name, count, "4 is a start")
+        _validate.at_least_one(where, name, count, "give a Python integer, such as 4")
     for link in links:
         for name, value in zip(("alpha", "beta"), link, strict=True):
             if value != np.inf:  # a link that never delivers
-                _validate.at_least_zero(where, name, value, "give seconds, such as 1e-6 and 1e-10")
+                _validate.at_least_zero(
+                    where,
+                    name,
+                    value,
+                    "give a latency in seconds, such as 1e-6, and a transfer time in seconds per byte, such as 1e-10",
+                )

@@ -54,7 +54,10 @@ def transfers(f: Callable, *args: Any) -> list[Transfer]:
     windows: dict[tuple[int, int], Any] = {}
     for i, (_, sent, before) in enumerate(events):
         if lengths[i] and sent.any():
-            raise ValueError("transfers(f): its local steps send messages themselves; count them with count.traced.")
+            raise ValueError(
+                "transfers(f): the local steps of f communicate too, but this function only lists transfers between "
+                "local steps. Use count.traced to count all communication of f."
+            )
         if sent.any():
             later = sum(length for length, event in zip(lengths, events, strict=True) if i in event[2])
             window = (sum(lengths[j] for j in before), sum(lengths) - later) if any(lengths) else (1, 1)

@@ -42,9 +42,12 @@ def collective(f: Collective) -> Collective:
             return on_any_axes(f)(x, axis_name, **options)
         for name, value in options.items():
             if value is not None:
-                _validate.at_least_one(f.__name__, name, value, "it is a number of devices")
+                _validate.at_least_one(f.__name__, name, value, "give a number of devices, such as 2")
         if not isinstance(axis_name, str | tuple):
-            raise ValueError(f"{f.__name__}(axis_name={axis_name!r}): give the name of an axis, or a tuple of names.")
+            raise ValueError(
+                f"{f.__name__}(axis_name={axis_name!r}): axis_name must be a string or a tuple, so give the name of an "
+                "axis, or a tuple of names."
+            )
         return program(axis_name, tuple(options.items()))(x)
 
     return cast(Collective, call)
@@ -84,5 +87,8 @@ def divisor(where: str, name: str, value: int, n: int) -> int:
     """Returns `value` if it divides the n devices of the axis, else raises a `ValueError`."""
     if n % value:
         fits = [g for g in range(1, n + 1) if n % g == 0]
-        raise ValueError(f"{where}({name}={value!r}): the axis has {n} devices; {name} must be one of {fits}.")
+        raise ValueError(
+            f"{where}({name}={value!r}): the axis has {n} devices, and {name} must divide that number. Use one of "
+            f"{fits}."
+        )
     return value

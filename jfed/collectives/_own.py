@@ -22,8 +22,8 @@ def for_trees(where: str, all_reduce: Any) -> Callable:
     """
     if not callable(all_reduce):
         raise ValueError(
-            f"{where}(all_reduce={all_reduce!r}): give a function (x, axis_name) such as jax.lax.psum or "
-            "jfed.collectives.ring_all_reduce."
+            f"{where}(all_reduce={all_reduce!r}): it must be a function of (x, axis_name). Give one such as "
+            "jax.lax.psum or jfed.collectives.ring_all_reduce."
         )
     function = _marks.behind_partial(all_reduce)
     if function is lax.psum or str(getattr(function, "__module__", "")).startswith("jfed."):
@@ -72,8 +72,8 @@ def _by_vectors(tree: Tree, axis_name: Axis, where: str, all_reduce: Callable, o
         total = all_reduce(vector, axis_name, **options)
         if getattr(total, "shape", None) != vector.shape:
             raise ValueError(
-                f"{where}: it returns {jax.tree.map(jnp.shape, total)} for an x of shape {vector.shape}. Return the "
-                "sum over the workers, shaped like x."
+                f"{where}: this all-reduce returns the shape {jax.tree.map(jnp.shape, total)} for an x of shape "
+                f"{vector.shape}. Let it return the sum over the workers, shaped like x."
             )
         return total
 

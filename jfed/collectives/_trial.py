@@ -52,24 +52,41 @@ def _passes(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray,
     tolerance = _ROUNDING if is_lossless else _COMPRESSION
     differs, is_mean = _error(sums, sums[0]) > _ROUNDING, _error(sums, x.mean(0)) <= tolerance
     if is_mean:
-        what, fix = "it returns the mean, not the sum", "Leave out the division, since jfed divides the sum"
+        what, fix = (
+            "this all-reduce returns the mean, not the sum",
+            "Remove the division from your function, since jfed divides the sum itself",
+        )
     elif is_lossless and _error(sums, x.sum(0)) > tolerance:
         sender, receiver, place = np.unravel_index(np.abs(weights - 1).argmax(), weights.shape)
         times = weights[sender, receiver, place]
-        what = f"it does not sum, since worker {receiver} gets {times:g} times the x of worker {sender}"
-        fix = "Check its hops: every x must reach every worker once"
+        what = (
+            f"this all-reduce does not sum correctly, since worker {receiver} gets {times:g} times the x of worker "
+            f"{sender}"
+        )
+        fix = (
+            "Check the communication in your function, since the x of every worker must reach every worker exactly once"
+        )
     elif differs:
-        what = "their results differ, so their models would drift apart"
-        fix = "Check its hops, and let each worker add its own x as the others receive it"
+        what = "the workers' results differ, so their models would drift apart"
+        fix = (
+            "Make every worker add up the same values, including its own x in the form (for example rounded) in which "
+            "the others receive it"
+        )
     elif not draws and not _error(sums, x.sum(0)) <= tolerance:
-        what = f"it misses the sum by {100 * _error(sums, x.sum(0)):.0f} %"
-        fix = "Check its hops, or give it an argument `key=None` if it is lossy on purpose"
+        what = f"this all-reduce misses the sum by {100 * _error(sums, x.sum(0)):.0f} %"
+        fix = (
+            "Make it add the x of every worker exactly once, or give your function an argument `key=None` to mark it "
+            "as lossy on purpose"
+        )
     else:
         return True
     n, length = x.shape
-    what = f"{where}: on {n} workers {what}"
+    what = f"{where}: in a test on {n} workers, {what}"
     if length % n:  # no refusal, since the model's own lengths may be divisible
-        what, fix = f"{what}, if x has {length} entries", f"Pad x to a multiple of {n}, and cut the sum to its length"
+        what, fix = (
+            f"{what}, when x has {length} entries",
+            f"Pad x to a multiple of {n} inside your function, and cut the sum back to the original length",
+        )
     elif is_lossless and (differs or is_mean):
         raise ValueError(f"{what}. {fix}.")
     messages.warn(messages.DoubtfulTraining, what, fix)

@@ -124,8 +124,9 @@ def _power_of_two(where: str, axis_name: Axis) -> int:
     n = lax.axis_size(axis_name)
     if n & (n - 1):
         raise ValueError(
-            f"{where}(axis_name={axis_name!r}): the axis has {n} devices, which is no power of two; "
-            "use the ring, or halving_doubling_all_reduce, which takes any number."
+            f"{where}(axis_name={axis_name!r}): the axis has {n} devices, but this algorithm needs a power of two. Use "
+            "the ring version of this collective, or halving_doubling_all_reduce, which both work for any number of "
+            "devices."
         )
     return n
 

@@ -216,7 +216,8 @@ def summed(compressor: optax.GradientTransformation | str) -> AllReduce:
         for node in nodes(message):
             if not node.decoder.linear:
                 raise ValueError(
-                    f"summed(...): messages of {node.decoder.name} cannot be added up; take gathered, two_shot or ring."
+                    f"summed(...): messages of {node.decoder.name} cannot be added up without decoding, since this "
+                    "compressor is not linear. Use gathered, two_shot or ring instead of summed."
                 )
 
         def one(x):
@@ -255,18 +256,24 @@ def _encoder(where: str, compressor: optax.GradientTransformation | str) -> Call
     """Returns `(tree, key, round) -> message`; with `axis_name=` the device's place along it is the sender."""
     compressor = named(compressor) if isinstance(compressor, str) else compressor
     if not isinstance(compressor, optax.GradientTransformation):
-        raise ValueError(f"{where}(compressor={compressor!r}): give it a link of jfed.compress, such as scaled_sign().")
+        raise ValueError(
+            f"{where}(compressor={compressor!r}): this is not a compressor. Give a compressor of jfed.compress, such "
+            "as scaled_sign()."
+        )
     compressor = optax.with_extra_args_support(compressor)
 
     def encode(tree, key, round, **of_sender):
         state = compressor.init(tree)
         if jax.tree.leaves(state):
             raise ValueError(
-                f"{where}(...): its compressor has state, which a call of an all-reduce cannot keep; chain "
-                "collectives.all_reduced(compressor, axis_name, all_reduce) before the optimizer."
+                f"{where}(...): its compressor has state (as error feedback does), which an all-reduce cannot keep "
+                "between calls. Instead, put collectives.all_reduced(compressor, axis_name, all_reduce) before the "
+                "optimizer in an optax.chain."
             )
         if where not in ("gathered", "summed"):  # the others draw a round for each hop
-            _scheduled.check_no_schedule(where, state, "Take gathered, or give the compressor as the uplink")
+            _scheduled.check_no_schedule(
+                where, state, "Use gathered(compressor) instead, or give the compressor as uplink="
+            )
         sender = {"sender": lax.axis_index(**of_sender)} if of_sender and sender_for(state, 0) else {}
         return compressor.update(tree, state, key=key, round=round, **sender)[0]
 

@@ -36,15 +36,19 @@ def of(all_reduce: Callable, devices: int, numbers: int, *, itemsize: int = 4) -
     (6000, 48000)
     """
     for name, value in (("devices", devices), ("numbers", numbers), ("itemsize", itemsize)):
-        _validate.at_least_one("of", name, value, "such as 2 devices, 1000 numbers, 4 bytes")
+        _validate.at_least_one(
+            "of", name, value, "write for example of(ring_all_reduce, devices=2, numbers=1000, itemsize=4)"
+        )
     options: dict[str, Any] = {}
     if isinstance(all_reduce, functools.partial):
         all_reduce, options = all_reduce.func, all_reduce.keywords
     for name, value in options.items():
-        _validate.at_least_one("of", name, value, "it is a number of devices")
+        _validate.at_least_one("of", name, value, "give a number of devices, such as 2")
     if not callable(all_reduce) or all_reduce not in THEORY:
         known = ", ".join(f.__name__ for f in THEORY)
-        raise ValueError(f"of(all_reduce={all_reduce!r}): there is no theory of it here; take one of {known}.")
+        raise ValueError(
+            f"of(all_reduce={all_reduce!r}): jfed has no cost formula for this all-reduce. Use one of {known}."
+        )
     if devices == 1:
         return Cost(0, 0, 0, 0, 0, 0)
     cost = THEORY[all_reduce](int(devices), int(numbers), **options)
@@ -60,8 +64,8 @@ def on_a_switch(cost: Cost, *, alpha: float, beta: float) -> float:
     >>> print(on_a_switch(of(ring.ring_all_reduce, 4, 1000), alpha=1.0, beta=0.001))
     12.0
     """
-    _validate.at_least_zero("on_a_switch", "alpha", alpha, "1e-6 seconds is a start")
-    _validate.at_least_zero("on_a_switch", "beta", beta, "1e-10 seconds a byte is a start")
+    _validate.at_least_zero("on_a_switch", "alpha", alpha, "give the latency of a message in seconds, such as 1e-6")
+    _validate.at_least_zero("on_a_switch", "beta", beta, "give the transfer time in seconds per byte, such as 1e-10")
     return alpha * cost.messages + beta * cost.in_turn
 
 
@@ -78,14 +82,14 @@ def _one_shot(n: int, d: int) -> Cost:
 
 def _servers(n: int, d: int, servers: int | None = None) -> Cost:
     servers = min(2, n) if servers is None else servers
-    direct.at_most("of", servers, n, f"there are {n} devices")
+    direct.at_most("of", servers, n, f"there are only {n} devices")
     c = _chunk(d, servers)
     both = (n + servers - 2) * c  # from workers, and as a worker from the other servers
     return Cost(both, both, 2 * servers * (n - 1) * c, 2, 2 * (n - 1) * c, 2 * (n - 1))
 
 
 def _dedicated(n: int, d: int, servers: int = 1) -> Cost:
-    direct.at_most("of", servers, n // 2, f"of {n} devices as many must be workers")
+    direct.at_most("of", servers, n // 2, f"at most half of the {n} devices can be servers")
     workers, c = n - servers, _chunk(d, servers)
     return Cost(workers * c, workers * c, 2 * workers * servers * c, 2, 2 * workers * c, 2 * workers)
 

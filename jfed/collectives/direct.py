@@ -106,7 +106,7 @@ def sharded_servers_all_reduce(x: Tree, axis_name: Axis, *, servers: int | None 
     """
     n = lax.axis_size(axis_name)
     servers = min(2, n) if servers is None else servers
-    at_most("sharded_servers_all_reduce", servers, n, f"the axis has {n} devices")
+    at_most("sharded_servers_all_reduce", servers, n, f"the axis has only {n} devices")
     return over_vectors(lambda v, n: _served(v, axis_name, _among_workers(n, servers), servers), x, axis_name)
 
 
@@ -123,7 +123,9 @@ def dedicated_servers_all_reduce(x: Tree, axis_name: Axis, *, servers: int = 1) 
     Array([3, 3, 0], dtype=int32)
     """
     devices = lax.axis_size(axis_name)
-    at_most("dedicated_servers_all_reduce", servers, devices // 2, f"of {devices} devices as many must be workers")
+    at_most(
+        "dedicated_servers_all_reduce", servers, devices // 2, f"at most half of the {devices} devices can be servers"
+    )
     workers = devices - servers
 
     def sum_vector(v, n):
@@ -171,4 +173,4 @@ def _moved(x: jax.Array, axis_name: Axis, pairs: list[tuple[int, int]]) -> jax.A
 def at_most(where: str, servers: int, most: int, why: str) -> None:
     """Raises a `ValueError` if there are more than `most` servers."""
     if servers > most:
-        raise ValueError(f"{where}(servers={servers}): {why}; take at most {most}.")
+        raise ValueError(f"{where}(servers={servers}): {why}. Use at most {most} servers.")

@@ -29,7 +29,8 @@ def replicated(all_reduce: Callable[..., Tree]) -> Callable[..., Tree]:
     """
     if getattr(all_reduce, "func", all_reduce) is dedicated_servers_all_reduce:
         raise ValueError(
-            "replicated(dedicated_servers_all_reduce): its servers receive zeros; take sharded_servers_all_reduce."
+            "replicated(dedicated_servers_all_reduce): this all-reduce returns zeros on its servers, so its result is "
+            "not the same on all devices. Use replicated(sharded_servers_all_reduce) instead."
         )
 
     @functools.wraps(all_reduce)

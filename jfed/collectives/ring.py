@@ -189,8 +189,8 @@ def rows_of(where: str, x: Tree, axis_name: Axis) -> int:
     for leaf in jax.tree.leaves(x):
         if jnp.ndim(leaf) < 1 or leaf.shape[0] != n:
             raise ValueError(
-                f"{where}(x with a leaf of shape {jnp.shape(leaf)}): the axis {axis_name!r} has {n} devices; "
-                "give leaves of as many rows, one for each device."
+                f"{where}(x with a leaf of shape {jnp.shape(leaf)}): the axis {axis_name!r} has {n} devices, and every "
+                f"array of x needs one row for each device. Give arrays whose first dimension is {n}."
             )
     return n
 

@@ -73,7 +73,9 @@ def all_reduced(
     """
     uplink = named(uplink) if isinstance(uplink, str) else uplink
     if not isinstance(uplink, optax.GradientTransformation):
-        raise ValueError(f"all_reduced(uplink={uplink!r}): give a compressor, such as compress.top_k(0.01).")
+        raise ValueError(
+            f"all_reduced(uplink={uplink!r}): this is not a compressor. Give one such as compress.top_k(0.01)."
+        )
     link = optax.with_extra_args_support(uplink)
     is_invariant = invariant.behind_replicated(all_reduce) is not all_reduce
     all_reduce = _own.for_trees("all_reduced", invariant.behind_replicated(all_reduce))

@@ -80,11 +80,17 @@ class Encoded:
     def __getattr__(self, name: str) -> NoReturn:
         if name in ("dtype", "shape", "ndim", "size", "astype", "__jax_array__"):
             self._refuse_optax()
-        raise AttributeError(f"a message has no attribute {name!r}; compress.decode(message) returns its arrays.")
+        raise AttributeError(
+            f"a compressed message is not an array, and has no attribute {name!r}. Call compress.decode(message) to "
+            "get its arrays."
+        )
 
     def _refuse_arithmetic(self, *_: Any) -> NoReturn:
         self._refuse_optax()
-        raise TypeError(f"a message of {self.decoder.name} is no array; compress.decode(message) returns its arrays.")
+        raise TypeError(
+            f"a message compressed by {self.decoder.name} is not an array, so you cannot compute with it. Call "
+            "compress.decode(message) to get its arrays."
+        )
 
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _refuse_arithmetic
 
@@ -127,9 +133,9 @@ def _stays_valid(node: Encoded, link: str) -> bool:
 
 def _refuse(handler: _chains.Handler, node: Encoded) -> NoReturn:
     raise ValueError(
-        f"optax.{handler.name} is given a message of {node.decoder.name}, and needs the values that it stands for. Put "
-        "compress.decoded() directly after the compressor, as in optax.chain(compressor, compress.decoded()); in an "
-        "uplink, put the compressor last."
+        f"optax.{handler.name} is given a message of {node.decoder.name}, which is compressed, but it needs decoded "
+        "arrays. Put compress.decoded() directly after the compressor, as in optax.chain(compressor, "
+        "compress.decoded()). In an uplink, put the compressor last instead."
     )
 
 

@@ -15,7 +15,7 @@ from jfed.compress import _select
 from jfed.compress._encoded import Bound, Decoder, Encoded
 
 FEW = 6  # for more, packed positions or a seed may be shorter
-_BOUND_IT = "Give its upper bound too, such as max_fraction=0.25"
+_BOUND_IT = "Also give an upper bound on the fraction, such as max_fraction=0.25"
 
 
 class Count(NamedTuple):
@@ -27,15 +27,24 @@ class Count(NamedTuple):
 def amount_of(where: str, fraction: Any, k: int | None) -> float | Count:
     """The one of two arguments that says how many numbers are kept."""
     if fraction is None and k is not None:
-        _validate.at_least_one(where, "k", k, "it is the number of coordinates that are sent")
+        _validate.at_least_one(where, "k", k, "give the number of coordinates to send")
         return Count(k)
     if fraction is None or k is not None:
-        raise ValueError(f"{where}(fraction={fraction}, k={k}): give one of them, such as 0.01 or k=1.")
+        raise ValueError(
+            f"{where}(fraction={fraction}, k={k}): it needs exactly one of fraction and k. Give either the fraction of "
+            "coordinates to keep or their number, such as 0.01 or k=1."
+        )
     if callable(fraction):
-        raise ValueError(f"{where}(fraction=<schedule>): fraction decides the shape of an array. {_BOUND_IT}.")
+        raise ValueError(
+            f"{where}(fraction=<schedule>): a schedule changes the fraction, but the message must have a fixed size. "
+            f"{_BOUND_IT}."
+        )
     _validate.has_value(where, "fraction", fraction, _BOUND_IT)
     if not 0 < fraction <= 1:
-        raise ValueError(f"{where}(fraction={fraction!r}): fraction must lie in (0, 1]; 0.01 keeps a hundredth.")
+        raise ValueError(
+            f"{where}(fraction={fraction!r}): fraction must lie in (0, 1]. For example, use 0.01 to keep 1 % of the "
+            "coordinates."
+        )
     return fraction
 
 

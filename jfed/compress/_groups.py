@@ -122,7 +122,12 @@ Statistics = dict[str, jax.Array]
 def check(where: str, per: Per) -> None:
     """Raises a `ValueError` unless `per` is None, "row" or the length of a block."""
     if per not in (None, "row"):
-        _validate.at_least_one(where, "per", per, "None is the whole array, 'row' a row of its last axis, 256 a block")
+        _validate.at_least_one(
+            where,
+            "per",
+            per,
+            "give a block length such as 256, or 'row' to scale each row separately, or None for one scale per array",
+        )
 
 
 def size(x: Any, per: Per) -> int:

@@ -185,8 +185,9 @@ def _changed(message: Tree, is_chosen: Callable[[Encoded], bool], change: Callab
 
 def _lost(name: str) -> str:
     return (
-        f"decode(message of {name}): its codes have passed jit, vmap, scan or tree.map as integers, which carry no "
-        "derivative. Decode it in the function that compresses, or put jax.lax.stop_gradient around the update."
+        f"decode(message of {name}): the message cannot be differentiated, because its integer codes have passed "
+        "through jit, vmap, scan or tree.map. Decode it in the same function that compresses it, or put "
+        "jax.lax.stop_gradient around the update."
     )
 
 

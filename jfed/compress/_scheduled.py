@@ -25,7 +25,7 @@ from jfed.core import Tree
 
 _KEPT = "kept"  # the entry of `rest` with k
 _ROUNDING = 4 * float(np.finfo(np.float32).eps)  # by which a fraction in float32 may miss the one that is meant
-_STATIC = "Give a Python float; in optax.inject_hyperparams, list it in static_args"
+_STATIC = "Give a Python float (with optax.inject_hyperparams, list max_fraction in static_args)"
 
 
 class FollowsRound(NamedTuple):
@@ -54,7 +54,8 @@ def bounded(
     _validate.has_value(where, "max_fraction", max_fraction, _STATIC)
     if fraction is None or k is not None or not 0 < max_fraction <= 1:
         raise ValueError(
-            f"{where}(max_fraction={max_fraction}, k={k}): it is a bound in (0, 1] on fraction. Give both, without k."
+            f"{where}(max_fraction={max_fraction}, k={k}): max_fraction is an upper bound on fraction, and must lie in "
+            "(0, 1]. Give both fraction and max_fraction, without k."
         )
     if not callable(fraction):
         _check(where, fraction, max_fraction)
@@ -74,7 +75,10 @@ def bounded(
 def check_no_schedule(where: str, state: Tree, cure: str) -> None:
     """Refuses the compressor of this state if it has a schedule, for a caller whose `round` is a random number."""
     if _optimizer.nodes(state, FollowsRound):
-        raise ValueError(f"{where}(...): it does not tell its compressor the round, which a schedule needs. {cure}.")
+        raise ValueError(
+            f"{where}(...): it does not pass the round number to its compressor, so the compressor's fraction cannot "
+            f"follow a schedule. {cure}."
+        )
 
 
 def has_empty_slots(message: Tree) -> bool:
@@ -119,8 +123,8 @@ def _at(where: str, fraction: Any, round: jax.Array | int | None) -> Any:
         return fraction
     if round is None:
         raise ValueError(
-            f"{where}(fraction=<schedule>).update(round=None): the schedule needs the round. Pass round=, or wrap the "
-            "compressor in compress.seeded(...), which counts steps."
+            f"{where}(fraction=<schedule>).update(round=None): the schedule needs the round number. Pass round= to "
+            "update, or wrap the compressor in compress.seeded(...), which counts the steps itself."
         )
     return fraction(round)
 
@@ -128,8 +132,8 @@ def _at(where: str, fraction: Any, round: jax.Array | int | None) -> Any:
 def _check(where: str, fraction: Any, bound: float) -> None:
     if _validate.is_concrete(fraction) and not 0 < float(fraction) <= float(bound) * (1 + _ROUNDING):
         raise ValueError(
-            f"{where}(fraction={float(fraction):g}, max_fraction={float(bound):g}): fraction must lie in "
-            "(0, max_fraction]. Change it, or raise the bound."
+            f"{where}(fraction={float(fraction):g}, max_fraction={float(bound):g}): fraction must lie in (0, "
+            "max_fraction]. Use a fraction in that range, or raise max_fraction."
         )
 
 

@@ -39,7 +39,10 @@ class Constants(NamedTuple):
         They are omega / n and 0 for n independent senders (Szlendak et al. 2022, arXiv:2110.03300).
         """
         if self.omega is None:
-            raise ValueError("of_mean: the compressor is not known to be unbiased. Take one such as rand_k.")
+            raise ValueError(
+                "of_mean: this bound holds only for unbiased compressors, and this compressor is not known to be "
+                "unbiased. Use an unbiased one, such as rand_k."
+            )
         return (self.omega - self.covariance) / senders + max(self.covariance, 0.0), max(-self.covariance, 0.0)
 
 

@@ -38,7 +38,7 @@ def count_sketch(rows: int, columns: int, *, seed: int = 0) -> optax.GradientTra
     `rows` should be odd, such as 5. `seed` chooses signs and buckets, which are equal for all senders and rounds.
     """
     _validate.at_least_one("count_sketch", "rows", rows, "5 is usual")
-    _validate.at_least_one("count_sketch", "columns", columns, "a tenth of the model's numbers is a start")
+    _validate.at_least_one("count_sketch", "columns", columns, "a good start is a tenth of the number of parameters")
 
     def encode(x: jax.Array, source: Source) -> Encoded:
         del source
@@ -75,9 +75,11 @@ def fetch_sgd(
     arrive `undecoded`. A `learning_rate` of 1 applies the clients' mean update. In a round a `fraction` of the model's
     numbers changes.
     """
-    _validate.positive("fetch_sgd", "learning_rate", learning_rate, "1 applies the clients' mean update")
+    _validate.positive(
+        "fetch_sgd", "learning_rate", learning_rate, "use 1.0 to apply the clients' mean update unscaled"
+    )
     _validate.within("fetch_sgd", "momentum", momentum, 0, 1, "0.9 is usual")
-    _validate.has_value("fetch_sgd", "fraction", fraction, "Give a Python float")
+    _validate.has_value("fetch_sgd", "fraction", fraction, "Give a Python float, such as 0.01")
     largest = over_tree(top_k(fraction))
     sketch = optax.with_extra_args_support(sketch)
 

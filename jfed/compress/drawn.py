@@ -101,13 +101,16 @@ def perm_k(num_clients: int) -> optax.GradientTransformationExtraArgs:
 
     It reads the extra arguments `round` and `sender`, a number below `num_clients`.
     """
-    _validate.at_least_one("perm_k", "num_clients", num_clients, "it is the number of senders")
+    _validate.at_least_one(
+        "perm_k", "num_clients", num_clients, "give the number of senders, which is the total number of clients"
+    )
     n = num_clients
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         if extra_args.get("sender") is None or extra_args.get("round") is None:
             raise ValueError(
-                "perm_k: it is not told its sender here. Take rand_k, or pass sender= and round= to update."
+                "perm_k: it needs to know which client sends and in which round, but its update was called without "
+                "sender= or round=. Pass both to update, or use rand_k, which needs neither."
             )
 
         def encode(x: jax.Array, source: Source) -> Encoded:

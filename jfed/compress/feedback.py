@@ -49,7 +49,7 @@ def error_feedback(
     >>> print(decode(message), state.residual)
     [ 0. -3.] [2. 0.]
     """
-    _validate.within("error_feedback", "decay", decay, 0.0, 1.0, "1.0 forgets nothing")
+    _validate.within("error_feedback", "decay", decay, 0.0, 1.0, "use 1.0 to keep the whole error for the next round")
     compressor = _optimizer.transform_of("error_feedback", "compressor", compressor)
 
     def init_fn(params: Tree) -> FeedbackState:
@@ -117,13 +117,14 @@ def ef21_server(total_weight: float | None = None) -> optax.GradientTransformati
     argument `weight`.
     """
     if total_weight is not None:
-        _validate.positive("ef21_server", "total_weight", total_weight, "it is the sum of all clients' weights")
+        _validate.positive("ef21_server", "total_weight", total_weight, "give the sum of the weights of all clients")
 
     def update_fn(updates, state, params=None, *, weight=None, **extra_args):
         del params, extra_args
         if total_weight is not None and weight is None:
             raise ValueError(
-                "ef21_server(total_weight=...).update(weight=None): pass weight=, the sum over clients that reported."
+                "ef21_server(total_weight=...).update(weight=None): with total_weight, each update needs the weight of "
+                "its round. In update, pass weight=, the summed weight of the clients that reported."
             )
         share = 1.0 if total_weight is None else weight / total_weight
         known = jax.tree.map(lambda k, u: (k + share * u).astype(k.dtype), state, decode(updates))
@@ -202,18 +203,23 @@ def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:
 
 
 def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
-    cure = f"put it before: optax.chain(local_gaussian(...), {where}(...))"
-    OwnNoise.warn_in(compressor, where, "later messages of clients take back the noise of earlier ones", cure)
+    cure = f"Add the noise first, as in optax.chain(local_gaussian(...), {where}(...))"
+    OwnNoise.warn_in(
+        compressor,
+        where,
+        f"the noise is added inside {where}, where the clients' later messages cancel the noise of earlier ones",
+        cure,
+    )
     found = [node for node in nodes(message) if node.decoder.name != "over_tree"]
     if not found:
         raise ValueError(
-            f"{where}(...): its compressor compresses nothing; give it a link of jfed.compress, or declare the "
-            "message of your own by compress.operator."
+            f"{where}(...): its compressor compresses nothing, since it returns plain arrays. Give it a compressor of "
+            "jfed.compress, such as top_k(0.01), or make your own with compress.operator."
         )
     for node in found:
         if refuse and not node.decoder.contraction:
             raise ValueError(
-                f"{where}(...): {node.decoder.name} is no contraction for arrays of this size, so the residual may "
-                "grow without bound; take a compressor with a smaller error, such as scaled_sign, rounding='nearest', "
-                "method='exact' or smaller blocks, or pass refuse=False."
+                f"{where}(...): {node.decoder.name} is not a contraction for arrays of this size, so the accumulated "
+                "error may grow without bound. Use a compressor with a smaller error (scaled_sign, rounding='nearest', "
+                "method='exact' or smaller blocks), or pass refuse=False to run it anyway."
             )

@@ -95,8 +95,9 @@ def _restored(node: Encoded) -> jax.Array:
     for name in _INTEGERS if is_own else ():
         if any(jnp.issubdtype(x.dtype, jnp.floating) for x in jax.tree.leaves(node.rest.get(name))):
             raise ValueError(
-                f"decode(message of {node.decoder.name}): a link has computed with its {name} as with numbers. Put "
-                "compress.decoded() directly after the compressor; in an uplink, put the compressor last."
+                f"decode(message of {node.decoder.name}): an optax transform after the compressor has computed with "
+                f"its {name} as if they were values, which corrupts the message. Put compress.decoded() directly after "
+                "the compressor. In an uplink, put the compressor last instead."
             )
     return _rounding.restored(node, lambda x: x.decoder.function(decode(x.payload), x.rest, *x.decoder.settings))
 
@@ -145,14 +146,21 @@ def undecoded() -> optax.GradientTransformation:
 
     def bare(node):
         if is_running(node):
-            raise ValueError("undecoded(): the message holds running statistics besides; decode it.")
+            raise ValueError(
+                "undecoded(): the message also contains running statistics (as of batch normalisation), so it cannot "
+                "be summed without decoding. Remove undecoded() from the uplink."
+            )
         if not is_encoded(node):
             return node
         if not node.decoder.linear:
-            raise ValueError(f"undecoded(): messages of {node.decoder.name} cannot be added up; decode them.")
+            raise ValueError(
+                f"undecoded(): messages of {node.decoder.name} cannot be added up without decoding, since this "
+                "compressor is not linear. Remove undecoded() from the uplink."
+            )
         if node.rest:
             raise ValueError(
-                f"undecoded(): messages of {node.decoder.name} hold {', '.join(node.rest)} besides; decode them."
+                f"undecoded(): messages of {node.decoder.name} also contain {', '.join(node.rest)}, so they cannot be "
+                "summed without decoding. Remove undecoded() from the uplink."
             )
         return jax.tree.map(bare, node.payload, is_leaf=_as_one)
 
@@ -205,8 +213,8 @@ def operator(
                 return x
             if x.size >= 2**31:
                 raise ValueError(
-                    f"{name}(...): an array of {x.size} numbers is more than int32 can index; split it, or omit "
-                    "over_tree."
+                    f"{name}(...): an array of {x.size} elements is more than int32 can index. Split the array into "
+                    "smaller ones, or remove over_tree if that joined the model into one vector."
                 )
             count += 1
             if id(x) in stacked:
@@ -216,7 +224,10 @@ def operator(
 
         message = jax.tree.map(one, updates, is_leaf=_as_one)
         if not count and (before := [node.decoder.name for node in nodes(message) if not node.payload]):
-            raise ValueError(f"{name}(...): {before[0]}, before it, leaves no numbers to compress; change their order.")
+            raise ValueError(
+                f"{name}(...): it comes after {before[0]}, whose message has no float values left to compress. Put "
+                f"{name} before {before[0]} in the chain."
+            )
         return message
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
@@ -292,8 +303,15 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         leaves = [x for x in jax.tree.leaves(updates, is_leaf=_as_one) if not is_running(x)]
         for x in leaves:
             if is_encoded(x) or not jnp.issubdtype(x.dtype, jnp.floating):
-                held = f"a message of {x.decoder.name}" if is_encoded(x) else f"{x.dtype}{list(x.shape)}"
-                raise ValueError(f"over_tree(...): it takes trees of floating arrays; this one holds {held}.")
+                held = (
+                    f"a message that {x.decoder.name} has already compressed"
+                    if is_encoded(x)
+                    else f"{x.dtype}{list(x.shape)}"
+                )
+                raise ValueError(
+                    f"over_tree(...): it can only join arrays of floats, but the update contains {held}. Give it only "
+                    "float arrays, and put all compressors inside over_tree(...)."
+                )
         if not leaves:
             return jnp.zeros(0)
         dtype = jnp.result_type(jnp.float32, *leaves)
@@ -318,8 +336,9 @@ def _check_unmasked() -> None:
     wrappers = _sharded, seeds, _explicit, _optimizer
     if _chains.meets_a_mask((__name__, "jfed.compress.feedback", *(module.__name__ for module in wrappers))):
         raise ValueError(
-            "over_tree(...): its message is one node, which optax.masked and optax.partition cannot take apart. "
-            "Put compress.decoded() directly after it, or compress each array by itself."
+            "over_tree(...): it makes a single message of the whole model, which optax.masked and optax.partition "
+            "cannot split by parameter. Put compress.decoded() directly after over_tree(...), or remove over_tree to "
+            "compress each array separately."
         )
 
 

@@ -85,23 +85,25 @@ def one_bit_adam(
     Array([[-0.1,  0.1],
            [-0.1,  0.1]], dtype=float32)
     """
-    _validate.at_least_one("one_bit_adam", "warmup", warmup, "a fifth of all steps is a start")
+    _validate.at_least_one("one_bit_adam", "warmup", warmup, "a good start is a fifth of all training steps")
     for name, decay in (("b1", b1), ("b2", b2)):
         if _validate.is_concrete(decay) and not 0 <= decay < 1:
-            raise ValueError(f"one_bit_adam({name}={decay!r}): {name} must lie in [0, 1); 0.9 and 0.999 are usual.")
+            raise ValueError(
+                f"one_bit_adam({name}={decay!r}): {name} must lie in [0, 1). The usual values are b1=0.9 and b2=0.999."
+            )
     _validate.at_least_zero("one_bit_adam", "eps", eps, "1e-8 is usual")
     feedback = error_feedback(scaled_sign() if compressor is None else compressor)
 
     def init_fn(params: Tree) -> OneBitAdamState:
         if tree.has_running(params):
             raise ValueError(
-                "one_bit_adam: this model keeps running statistics, which one bit cannot hold; take a model that "
-                "normalises by groups or layers."
+                "one_bit_adam: this model keeps running statistics (as batch normalisation does), which cannot be "
+                "compressed to one bit. Use a model with group or layer normalisation."
             )
         mu, nu = (jax.tree.map(lambda x: _explicit.zeros_like(x, tree.wide_dtype(x)), params) for _ in range(2))
         chunks = cut(ravel_pytree(mu)[0], _workers(axis_name))
         errors = jax.vmap(feedback.init)(chunks), feedback.init(chunks[0])
-        _scheduled.check_no_schedule("one_bit_adam", errors, "Give a fixed fraction")
+        _scheduled.check_no_schedule("one_bit_adam", errors, "Give the compressor a constant fraction")
         return OneBitAdamState(jnp.zeros((), jnp.int32), mu, nu, *errors)
 
     def warm_up(g: Tree, state: OneBitAdamState, key):
@@ -150,8 +152,8 @@ def _alike(g: Tree, state: OneBitAdamState, axis_name: str | None) -> tuple[Tree
     pairs = zip(jax.tree.leaves(g), jax.tree.leaves(state.mu), strict=True)
     if len({varying_axes(pair).difference(own) for pair in pairs}) > 1:
         raise ValueError(
-            "one_bit_adam: it compresses all leaves as one vector, but they are split over different mesh axes. "
-            "Give split and whole leaves a one_bit_adam each, with optax.partition."
+            "one_bit_adam: it compresses all parameters as one vector, but they are sharded over different mesh axes. "
+            "Use optax.partition to give sharded and replicated parameters a separate one_bit_adam each."
         )
     return typed_like((g, state), (g, state))
 
@@ -161,6 +163,6 @@ def _workers(axis_name: str | None) -> int:
         return 1 if axis_name is None else lax.axis_size(axis_name)
     except NameError:
         raise ValueError(
-            f"one_bit_adam(axis_name={axis_name!r}): there is no such axis here; call init and update inside "
-            "shard_map or vmap over it."
+            f"one_bit_adam(axis_name={axis_name!r}): there is no such axis here. Call init and update inside a "
+            f"shard_map or vmap over the axis {axis_name!r}, or leave out axis_name for a single worker."
         ) from None

@@ -59,7 +59,7 @@ def power_sgd(
     >>> print({name: x.shape for name, x in message.payload.items()})
     {'p': (8, 1), 'q': (8, 1)}
     """
-    _validate.at_least_one("power_sgd", "rank", rank, "1 to 4 are usual")
+    _validate.at_least_one("power_sgd", "rank", rank, "ranks from 1 to 4 are usual")
 
     def init_fn(params: Tree) -> Tree:
         if any(jnp.ndim(x) > 2 and x.shape[-1] <= _WIDEST_WINDOW < x.shape[0] for x in jax.tree.leaves(params)):
@@ -73,7 +73,10 @@ def power_sgd(
         del params
         leaves, structure = jax.tree.flatten(updates, is_leaf=lambda x: isinstance(x, Encoded) or is_running(x))
         if any(isinstance(x, Encoded) for x in leaves):
-            raise ValueError("power_sgd(...): it looks at matrices; put it before the other compressors of a chain.")
+            raise ValueError(
+                "power_sgd(...): it needs the original matrices, but got a message that is already compressed. In "
+                "optax.chain, put it before the other compressors."
+            )
         starts = structure.flatten_up_to(state)
         if axis_name is None and (mean := extra_args.get("mean_over_senders")):
             done = _of_the_mean(leaves, starts, rank, mean)
@@ -207,7 +210,10 @@ def _whole(node: Any) -> Any:
 
 @functools.cache
 def _note_layout() -> None:
-    messages.note("power_sgd takes the last axis as outputs. For PyTorch's convolutions, give outputs_first=True.")
+    messages.note(
+        "power_sgd treats the last axis of a kernel as its output channels. If your convolution kernels have the "
+        "output channels first, as in PyTorch, give outputs_first=True."
+    )
 
 
 def _pays(x, rank: int, columns: slice) -> bool:

@@ -50,7 +50,9 @@ def cubic(final: float, *, begin: int, end: int, initial: float = 0.0) -> Callab
     for name, value in (("final", final), ("initial", initial)):
         _share("cubic", name, value)
     if end <= begin:
-        raise ValueError(f"cubic(begin={begin}, end={end}): end must come after begin; raise it.")
+        raise ValueError(
+            f"cubic(begin={begin}, end={end}): the schedule must end after it begins. Give an end above {begin}."
+        )
     return optax.polynomial_schedule(initial, final, power=3, transition_steps=end - begin, transition_begin=begin)
 
 
@@ -76,13 +78,14 @@ def prune(
     """
     if not callable(sparsity):
         _share("prune", "sparsity", sparsity)
-    _validate.at_least_one("prune", "every", every, "1 prunes at each update")
+    _validate.at_least_one("prune", "every", every, "use 1 to prune at every update")
     share = sparsity if callable(sparsity) else lambda t: sparsity
 
     def init_fn(params: Tree) -> PruneState:
         if not any(jax.tree.leaves(which(params))):
             raise ValueError(
-                "prune(which=...): it selects no parameter. Select at least one array with two or more axes."
+                "prune(which=...): it selects no parameter, so nothing would be pruned. Give which= a function that "
+                "returns a tree like params, with True for each array to prune."
             )
         return PruneState(jnp.zeros((), jnp.int32), jax.tree.map(lambda x: jnp.ones_like(x, bool), params))
 
@@ -90,12 +93,16 @@ def prune(
         _with_params("prune", params)
         updates = decode(updates)
         if jax.tree.map(jnp.shape, updates) != jax.tree.map(jnp.shape, params):
-            raise ValueError("prune(...): its updates have other shapes than the weights; put it last in an optimizer.")
+            raise ValueError(
+                "prune(...): the updates that it gets have other shapes than the weights. Put prune last in an "
+                "optimizer, as in optax.chain(optax.sgd(1.0), prune(0.5))."
+            )
         if _chains.meets_a_rate():
             messages.warn(
                 messages.DoubtfulTraining,
-                "prune(...): a later link scales its steps, so the pruned weights do not become zero",
-                "Put it last, as in optax.chain(optax.sgd(1.0), prune(0.5))",
+                "prune(...): a later optax transform in the chain rescales its updates, so the pruned weights do not "
+                "become zero",
+                "Put prune last, as in optax.chain(optax.sgd(1.0), prune(0.5))",
             )
         chosen = jax.tree.leaves(which(params))
         after = jax.tree.map(lambda w, u, kept: jnp.where(kept, w + u, 0), params, updates, state.kept)
@@ -165,8 +172,9 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
         updates = decode(updates)
         if jax.tree.structure(updates) != structure:
             raise ValueError(
-                f"nonzeros(params).update({jax.tree.structure(updates)}): it was made for {structure}; make it of the "
-                "model that is sent."
+                f"nonzeros(params).update({jax.tree.structure(updates)}): this compressor was made for a model with "
+                f"the structure {structure}, but the update has another structure. Call nonzeros with the params of "
+                "the model that is sent."
             )
         found = [link.update(x, optax.EmptyState())[0] for link, x in zip(links, jax.tree.leaves(updates), strict=True)]
         return jax.tree.unflatten(structure, found)
@@ -176,9 +184,14 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
 
 def _with_params(where: str, params: Tree) -> None:
     if params is None:
-        raise ValueError(f"{where}(...).update(params=None): it needs the weights; pass params.")
+        raise ValueError(
+            f"{where}(...).update(params=None): it needs the current weights, so pass params, as in update(updates, "
+            "state, params)."
+        )
 
 
 def _share(where: str, name: str, value: float) -> None:
     if _validate.is_concrete(value) and not 0 <= value < 1:
-        raise ValueError(f"{where}({name}={value!r}): {name} must lie in [0, 1); 0.9 leaves a tenth of the weights.")
+        raise ValueError(
+            f"{where}({name}={value!r}): {name} must lie in [0, 1). For example, use 0.9 to prune 90 % of the weights."
+        )

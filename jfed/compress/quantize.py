@@ -124,9 +124,13 @@ def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> 
     >>> print(message.rest["norm"])
     [5.]
     """
-    _validate.at_least_one("qsgd", "levels", levels, "7 takes 4 bits, 127 takes 8")
+    _validate.at_least_one(
+        "qsgd", "levels", levels, "for example, use levels=7 for 4 bits per value, or levels=127 for 8 bits"
+    )
     if levels > 127:
-        raise ValueError(f"qsgd(levels={levels}): levels must be at most 127, which takes 8 bits; lower it.")
+        raise ValueError(
+            f"qsgd(levels={levels}): levels must be at most 127, so that a value fits into 8 bits. Use fewer levels."
+        )
     if norm not in ("l2", "max"):
         raise ValueError(f"qsgd(norm={norm!r}): it must be 'l2' or 'max'.")
     _groups.check("qsgd", per)
@@ -157,7 +161,7 @@ def terngrad(*, clip: float | None = None, per: Per = None) -> optax.GradientTra
     equal numbers are not clipped, since their standard deviation is 0. `per` is that of `quantize`.
     """
     if clip is not None:
-        _validate.positive("terngrad", "clip", clip, "2.5 is the paper's, None does not clip")
+        _validate.positive("terngrad", "clip", clip, "use 2.5 as in the paper, or None for no clipping")
     _groups.check("terngrad", per)
 
     def statistics(y, axis):
@@ -232,7 +236,10 @@ def bin_means(bits: int, *, per: Per = None) -> optax.GradientTransformationExtr
     [-3.  -1.   1.5  1.5  5. ]
     """
     if not _validate.is_whole(bits, 1) or bits > 4:
-        raise ValueError(f"bin_means(bits={bits!r}): bits must be a whole number from 1 to 4; for more take quantize.")
+        raise ValueError(
+            f"bin_means(bits={bits!r}): bits must be a whole number from 1 to 4. For 5 to 8 bits, use "
+            "compress.quantize."
+        )
     _groups.check("bin_means", per)
     edges = np.linspace(-2, 2, 2**bits + 1)[1:-1].tolist()
 
@@ -338,6 +345,9 @@ def _centroids(bits: int) -> tuple[float, ...]:
 
 
 def _bits(where: str, bits: int) -> None:
-    _validate.at_least_one(where, "bits", bits, "1 to 8 are packed; low_precision has 16")
+    _validate.at_least_one(where, "bits", bits, "use 1 to 8 bits, or low_precision('bfloat16') for 16 bits")
     if bits > 8:
-        raise ValueError(f"{where}(bits={bits}): bits must be at most 8; low_precision('bfloat16') has 16.")
+        raise ValueError(
+            f"{where}(bits={bits}): bits must be at most 8. For 16 bits, use compress.low_precision('bfloat16') "
+            "instead."
+        )

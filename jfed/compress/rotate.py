@@ -52,13 +52,13 @@ def rotate(
     [[0.5 0.5 0.5 0.5]]
     """
     if block is not None:
-        _validate.at_least_one("rotate", "block", block, "4096 is fast and long enough")
+        _validate.at_least_one("rotate", "block", block, "a good block length is 4096")
         block = int(block)
         if block & (block - 1):
             raise ValueError(f"rotate(block={block}): it must be a power of two; try {2 ** block.bit_length() // 2}.")
 
     if signs not in ("shared", "own"):
-        raise ValueError(f"rotate(signs={signs!r}): they must be 'shared' or 'own'.")
+        raise ValueError(f"rotate(signs={signs!r}): signs must be 'shared' or 'own'.")
     shared, salt = signs == "shared", _noise.seeded(seed)
 
     def encode(x: jax.Array, source: Source) -> Encoded:

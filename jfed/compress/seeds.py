@@ -97,6 +97,6 @@ def checksum(tree: Tree) -> jax.Array:
 @functools.cache
 def _say(name: str, missing: str) -> None:
     messages.note(
-        f"{name} is passed no {missing}=, so the update and the parameters are its seed. Wrap it in "
-        "compress.seeded(...) to draw anew when these repeat."
+        f"{name} was called without {missing}=, so it seeds its random numbers from the update and the parameters, and "
+        "repeats them for equal inputs. Wrap it in compress.seeded(...) to get new random numbers at every step."
     )

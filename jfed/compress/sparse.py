@@ -73,7 +73,12 @@ def top_k(
     amount = _few.amount_of("top_k", fraction, k)
     sides = () if block is None else block if isinstance(block, tuple) and len(block) == 2 else (block,)
     for side in sides:
-        _validate.at_least_one("top_k", "block", side, "1024 is a start; omit it to rank the whole array")
+        _validate.at_least_one(
+            "top_k",
+            "block",
+            side,
+            "use a block length such as 1024, or leave out block= to choose the top k of the whole array",
+        )
     if method not in ("exact", "sampled"):
         raise ValueError(f"top_k(method={method!r}): it must be 'exact' or 'sampled'.")
     if k is not None and k <= _few.FEW and not sides and method == "exact":
@@ -119,7 +124,7 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
 
     Magnitudes up to `least` are not sent. `capacity` is the number of slots, as a fraction of the array.
     """
-    _validate.at_least_zero("threshold", "least", least, "0 sends all numbers that are not zero")
+    _validate.at_least_zero("threshold", "least", least, "use 0 to send all nonzero values")
     _fraction("threshold", capacity, "capacity")
 
     def encode(x: jax.Array, source: Source) -> Encoded:
@@ -200,7 +205,7 @@ def ternary(fraction: float, *, method: Method = "exact") -> optax.GradientTrans
 
     Arguments are those of `top_k`; with `"sampled"` it is no contraction.
     """
-    _validate.has_value("ternary", "fraction", fraction, "Give a Python float")
+    _validate.has_value("ternary", "fraction", fraction, "Give a Python float, such as 0.01")
     return optax.chain(top_k(fraction, method=method), scaled_sign())
 
 
@@ -254,6 +259,9 @@ def _drawn(words: jax.Array, k: int, d: int) -> jax.Array:
 
 
 def _fraction(where: str, value: float, name: str = "fraction") -> None:
-    _validate.has_value(where, name, value, "Give a Python float")
+    _validate.has_value(where, name, value, "Give a Python float, such as 0.01")
     if not 0 < value <= 1:
-        raise ValueError(f"{where}({name}={value!r}): {name} must lie in (0, 1]; 0.01 keeps a hundredth.")
+        raise ValueError(
+            f"{where}({name}={value!r}): {name} must lie in (0, 1]. For example, use 0.01 to keep 1 % of the "
+            "coordinates."
+        )

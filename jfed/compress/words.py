@@ -121,7 +121,10 @@ def chained(
     contraction = contraction or any(word.name != "over_tree" for word in wrappers)
     links = [word.made or _link(text, word, num_clients, contraction) for word in words if word.name not in WRAPPERS]
     if not links:
-        raise ValueError(f"compressor {text!r}: it compresses nothing. Write top_k:0.01+{text}")
+        raise ValueError(
+            f"compressor {text!r}: it only wraps a compressor, and compresses nothing by itself. Add a compressor, as "
+            f"in top_k:0.01+{text}"
+        )
     whole = links[0] if len(links) == 1 else optax.chain(*links)
     for word in wrappers:
         whole = _called(text, word.name, WRAPPERS[word.name], [whole, *word.unnamed], word.named)
@@ -165,8 +168,8 @@ def _parsed(text: str, word: str) -> _Word:
     name = _usual(name)
     if not is_name(name):
         close = difflib.get_close_matches(name, [*LINKS, *WRAPPERS], n=1)
-        fix = f"Do you mean {close[0]}?" if close else "`jfed list compressors` shows all."
-        raise ValueError(f"compressor {text!r}: there is no {name!r}. {fix}")
+        fix = f"Do you mean {close[0]}?" if close else "Run `jfed list compressors` to see all names."
+        raise ValueError(f"compressor {text!r}: there is no compressor named {name!r}. {fix}")
     pairs = [part.rpartition("=") for part in arguments.split(",") if part.strip()]
     unnamed = [_literal(value) for key, _, value in pairs if not key]
     return _Word(name, unnamed, {key.strip(): _literal(value) for key, _, value in pairs if key})
@@ -189,7 +192,10 @@ def _link(text: str, word: _Word, num_clients: int | None, contraction: bool) ->
     if "num_clients" in takes:
         stated = unnamed.pop(0) if unnamed else word.named.get("num_clients", num_clients)
         if stated is None or stated != (num_clients or stated):
-            raise ValueError(f"compressor {text!r}: it takes the number of senders. Write perm_k:{num_clients or 'N'}")
+            raise ValueError(
+                f"compressor {text!r}: perm_k needs the number of senders, which must equal the total number of "
+                f"clients. Write perm_k:{num_clients or 'N with that number for N'}"
+            )
         defaults["num_clients"] = stated
     link = _called(text, row.example, row.function, unnamed, defaults | word.named)
     return by_round_key(link.update) if row.shares else link
@@ -199,4 +205,6 @@ def _called(text: str, example: str, function: Callable, unnamed: list, by_name:
     try:
         return function(*unnamed, **by_name)
     except TypeError as error:
-        raise ValueError(f"compressor {text!r}: a value does not fit ({error}); {example} works.") from error
+        raise ValueError(
+            f"compressor {text!r}: its arguments are missing or invalid ({error}). Write for example {example}."
+        ) from error

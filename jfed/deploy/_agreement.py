@@ -12,7 +12,7 @@ from jfed.deploy._declared import METHOD, MODEL, OF_CLIENTS
 from jfed.deploy._notes import Offer
 from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Own
 
-_CURE = "build the same on both sides"
+_CURE = "Build the same method and model on the server and on this node"
 
 
 def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Own:
@@ -33,15 +33,21 @@ def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *,
     if own is None:
         if work.startswith(MASKED) != any(name.startswith(MASKED) for name in works):
             side = "the server" if work.startswith(MASKED) else "this node"
-            raise ValueError(f"{who}: only {side} has a secure sum; give the same summed_as on both sides.")
+            raise ValueError(
+                f"{who}: only {side} has a secure sum (secure aggregation). Give the method the same summed_as= on the "
+                "server and on this node."
+            )
         named = [_difference(offer, one, values=everything, parts=everything) for one in works.values()]
         raise ValueError(
-            f"{who}: the server runs a method, model or kind of data of other shapes; {_CURE}."
-            + (f" It has another {named[0]}." if any(named[:1]) else "")
+            f"{who}: the server's method, model or examples have other array shapes than this node's. {_CURE}."
+            + (f" The server has a different {named[0]}." if any(named[:1]) else "")
         )
     has_noise, counts_on_noise = (name[SHAPES : SHAPES + 1] == NOISE[True] for name in (own.name, work))
     if counts_on_noise and not has_noise:
-        raise ValueError(f"{who}: only the server has noise at the clients; {_CURE}.")
+        raise ValueError(
+            f"{who}: only the server's method adds differential privacy noise at the clients, and this node's method "
+            f"does not. {_CURE}."
+        )
     if own.name == work:  # so the methods differ at most in what their servers do
         difference = _difference(offer, own, values=OF_CLIENTS, parts=())
     elif own.name[SHAPES + 1 : -SETTINGS] == work[SHAPES + 1 : -SETTINGS]:
@@ -52,7 +58,7 @@ def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *,
         if offer is None:
             _say_unchecked(who, work)
     if difference:
-        raise ValueError(f"{who}: the server has other settings, such as another {difference}; {_CURE}.")
+        raise ValueError(f"{who}: the server has other settings, such as another {difference}. {_CURE}.")
     return own
 
 
@@ -66,5 +72,8 @@ def _difference(offer: Offer | None, own: Own, *, values: tuple[str, ...], parts
 @functools.cache
 def _say_unchecked(who: str, work: str) -> None:
     """Says once for each work that only its shapes were compared."""
-    reason = "the server has an earlier version of jfed, or a transport that drops `Request.offer`"
-    messages.note(f"{who}: {reason}, so settings such as the learning rate are not compared")
+    reason = "the server runs an older version of jfed, or its transport drops `Request.offer`"
+    messages.note(
+        f"{who}: cannot check that settings such as the learning rate match the server's, because {reason}. Make sure "
+        "yourself that they match"
+    )

@@ -64,11 +64,11 @@ class Asker:
             missing = requests.keys() - answers.keys()
             if time.monotonic() >= deadline or missing <= self._given_up:
                 self._given_up |= missing
-                why = f"it needs answers from {needs(answers)} of its nodes, and {self.listed(missing)} gave none"
+                why = f"it needs answers from {needs(answers)} of its nodes, and {self.listed(missing)} did not answer"
                 self.give_up(requests, needs(answers), f"{why} within {self._timeout:g} seconds")
                 break
             if pause == _FIRST_PAUSE:
-                tell(f"too few nodes have answered; waiting for {self.listed(missing)}")
+                tell(f"too few nodes have answered so far, so the server is waiting for {self.listed(missing)}")
             time.sleep(min(pause, max(deadline - time.monotonic(), 0.0)))
             pause = min(2 * pause, _LONGEST_PAUSE)
             answers |= self._once({client: requests[client] for client in sorted(missing)}, like)
@@ -81,12 +81,17 @@ class Asker:
         if available <= requests.keys() or len(available) < needed:
             number = next(iter(requests.values())).round + 1
             raise ValueError(
-                f"deploy.over: round {number} could not train, since {why}; start the nodes and resume the run, or "
-                f"raise timeout. {self._refusal}".strip()
+                (
+                    f"deploy.over: round {number} could not train, since {why}. Start the missing nodes and resume the "
+                    f"run, or raise timeout. {self._refusal}"
+                ).strip()
             )
         offer = _notes.offer_in(next(iter(requests.values())).offer)
-        what = f"deploy.over: {'an exchange' if offer and offer.exchange else 'a round'} was left out, since {why}"
-        messages.warn(messages.DoubtfulTraining, what, "Start the nodes, or sample more of them")
+        what = (
+            f"deploy.over: {'an exchange with the nodes' if offer and offer.exchange else 'a round'} was left out, "
+            f"since {why}"
+        )
+        messages.warn(messages.DoubtfulTraining, what, "Start the missing nodes, or sample more nodes per round")
 
     def known(self) -> set[int]:
         """The clients whose nodes have ever connected or answered; a wrapper may only pass on `exchange`."""
@@ -112,7 +117,7 @@ class Asker:
                 good[client] = answer
                 self._read(client, requests.get(client), report)
             elif len(answer):  # a node leaves a secure sum by an answer without arrays
-                tell(f"{self.listed([client])} answered with {flaw}")
+                tell(f"{self.listed([client])} answered with {flaw}, so the server ignores this answer")
         self._note(good.keys(), requests.keys() - good.keys(), is_late=time.monotonic() - began >= self._timeout)
         return good
 
@@ -135,14 +140,17 @@ class Asker:
             has_noise = request and request.offer and request.work[_works.SHAPES :].startswith(_works.NOISE[True])
             if has_noise and client not in self._answering:
                 tell(
-                    f"{who} has not compared its noise; it has an earlier jfed, or the transport drops `Request.offer`"
+                    f"{who} has not compared its noise settings with the server's, so it may add other noise than the "
+                    "server assumes. Upgrade jfed on that node, or let your transport pass on `Request.offer`"
                 )
             return
         if report.columns and not self.columns:
             self.columns, self._has_columns = report.columns, client
         places = f"at {self.listed([self._has_columns])}", f"at {who}"
         if difference := _columns.difference(self.columns, report.columns, places):
-            raise ValueError(f"deploy.over: the nodes have other data, since {difference}; {_notes.READ_ALIKE}.")
+            raise ValueError(
+                f"deploy.over: the nodes have tables that do not match, since {difference}. {_notes.READ_ALIKE}."
+            )
         for doubt in report.warnings:
             if (client, doubt) not in self._heard:
                 self._heard.add((client, doubt))
@@ -151,7 +159,7 @@ class Asker:
     def _tell_silent(self, clients: Collection[int]) -> None:
         self.passed_over.update(clients)
         if clients:
-            tell(f"no answer from {self.listed(clients)}; the round goes on without")
+            tell(f"no answer from {self.listed(clients)}, so the round continues with the other nodes")
 
 
 def listed(clients: Collection[int], names: Sequence[str] | None) -> str:

@@ -74,7 +74,7 @@ class Processes:
             if (first := next(iter(requests.values()))).number:
                 self._say.now_and_then(f"round {first.round + 1}")
             if not self._members.lines:
-                self._say("all nodes are gone; waiting for one")
+                self._say("all nodes have disconnected, so the server is waiting for one to reconnect")
                 self._members.wait_for(1, timeout)
         with self._members.changed:
             lines = {client: line for client, line in self._members.lines.items() if client in requests}
@@ -95,7 +95,7 @@ class Processes:
         for refusal in (reply for reply in answers.values() if isinstance(reply, str)):
             if not good and not (self._has_answers and self._members.lines):
                 raise ValueError(refusal)
-            self._say(f"refused: {refusal}")
+            self._say(f"a node has refused to train: {refusal}")
             messages.warn(messages.DoubtfulTraining, f"A node has left the run: {refusal}")
         return good
 
@@ -111,8 +111,8 @@ class Processes:
                 if not members.changed.wait(max(deadline - time.monotonic(), 0.0)):
                     absent = {*range(len(self.names or ()))} - members.lines.keys()
                     raise ValueError(
-                        f"listen(nodes={nodes}): {here} connected within {timeout:g} seconds; "
-                        f"start {listed(absent, self.names) if absent else 'the others'}, or raise timeout."
+                        f"listen(nodes={nodes}): only {here} connected within {timeout:g} seconds. Start "
+                        f"{listed(absent, self.names) if absent else 'the other nodes'}, or raise timeout."
                     )
 
     def close(self) -> None:
@@ -125,9 +125,12 @@ class Processes:
 
     def _admit(self, hello: _transport.Message, lines: Mapping[int, _transport.Line]) -> str:
         if bytes(hello.payload) != _wire.PROTOCOL:
-            return "it runs another version of jfed; install the same on both sides."
+            return "this node and the server run different versions of jfed. Install the same version on both."
         if not 0 < hello.value < 2**31:
-            return f"it has {hello.value} rows; give it one at least."
+            return (
+                f"this node reports {hello.value} training examples. Give the node at least 1 and fewer than 2^31 "
+                "examples."
+            )
         if hello.number in self._rows:
             had = self._rows[hello.number]
             other_rows = f", with {hello.value:.0f} rows instead of {had}" if had != hello.value else ""
@@ -138,10 +141,16 @@ class Processes:
     def _identify(self, client: int, certified: str | None) -> str:
         """Says why a process may not join as this client, if it may not."""
         if self.names is not None and client >= len(self.names):
-            return f"the server has only the clients 0 to {len(self.names) - 1}; give it one of these numbers."
+            return (
+                f"the server has only the clients 0 to {len(self.names) - 1}. Give this node one of these numbers as "
+                "client=."
+            )
         name = str(client) if self.names is None else self.names[client]
         if self._checks_names and certified != name:
-            return f"its certificate has the common name {certified!r}, and not {name!r}; give each node its own."
+            return (
+                f"this node's certificate has the common name {certified!r}, and not {name!r} as the server expects. "
+                f"Give the node a certificate that was issued for {name!r}."
+            )
         return ""
 
     def _who(self, client: int) -> str:
@@ -165,7 +174,9 @@ class Processes:
                 if message.kind != _transport.COMPILES:
                     return message
                 if not compiles:
-                    self._say(f"{self._who(client)} compiles")
+                    self._say(
+                        f"{self._who(client)} compiles its training program, so the server waits longer for its answer"
+                    )
                 compiles, deadline = True, time.monotonic() + max(timeout, _wire.COMPILING)
             return None
 
@@ -195,7 +206,10 @@ class Processes:
         except _transport.LOST as error:
             self._members.drop(client, line)
             if isinstance(error, _transport.Nonsense):
-                self._say(f"{self._who(client)} sent {error}; run the same version of jfed on both sides")
+                self._say(
+                    f"{self._who(client)} sent {error}, so it was disconnected. Run the same version of jfed on the "
+                    "server and on all nodes"
+                )
         return None
 
 

@@ -38,8 +38,9 @@ class Exchanges:
         """`params` is the initial model."""
         if terms.fewest:
             raise ValueError(
-                f"Node(fewest={terms.fewest}): a round in Python reads each message, so it has no secure sum; write "
-                "the method with algorithms.build."
+                f"Node(fewest={terms.fewest}): fewest needs secure aggregation, but a method with a round in Python "
+                "(algorithms.in_python) reads each client's message. Write the method with algorithms.build, or leave "
+                "out fewest=."
             )
         self._remote, self._params, self._terms = remote, jax.tree.map(jnp.asarray, params), terms
         method = remote.method
@@ -97,8 +98,9 @@ class Exchanges:
             raise ValueError(f"{who}: {str(error).rstrip('.')}.") from error
         if program.reveals_examples:
             raise ValueError(
-                f"{who}: the server asks for a message that the noise of its privacy budget does not cover; make the "
-                "method of the mechanism's work and uplink, and let all messages pass through them."
+                f"{who}: the server asks for a message that reveals this node's data without DP noise, which the "
+                "privacy budget does not cover. Build the method from the work and uplink of privacy.mechanism, and "
+                "let every message pass through them."
             )
         return found[-1], program.first_uplink
 

@@ -40,7 +40,10 @@ def opened(request: Request, who: str) -> tuple[list[np.ndarray], tuple[int, ...
         slots, at_most, times = map(int, arrays.pop())
         if 1 <= times <= slots <= _words.MOST_SLOTS and at_most >= 0:
             return arrays, (slots, at_most), times
-    raise ValueError(f"{who}: the server has sent no size of its secure sum; run the same version on both sides.")
+    raise ValueError(
+        f"{who}: the server's request for a secure sum does not say how many nodes take part. Run the same version of "
+        "jfed on the server and on all nodes."
+    )
 
 
 def fewest_of(one: _works.Asked) -> int:
@@ -62,7 +65,10 @@ def as_rows(messages: Iterable[bytes]) -> np.ndarray:
 def by_node(nodes: Sequence[int], rows: np.ndarray, length: int) -> dict[int, bytes]:
     """Undoes `as_rows`."""
     if np.shape(rows) != (len(nodes), length):
-        raise ValueError(f"its keys or shares have the shape {np.shape(rows)} instead of {len(nodes), length}.")
+        raise ValueError(
+            f"the keys or secret shares of the secure sum have the shape {np.shape(rows)} instead of "
+            f"{len(nodes), length}. Run the same version of jfed on the server and on all nodes."
+        )
     return {i: row.tobytes() for i, row in zip(nodes, np.asarray(rows, np.uint8), strict=True)}
 
 
@@ -101,7 +107,10 @@ class Member:
             raise ValueError("the server's request is malformed. Run the same version of jfed on server and nodes.")
         nodes = arrays[0].tolist()
         if not all(0 <= i < 2**31 - 2 for i in nodes):  # another point of a share could be the secret itself
-            raise ValueError("the server names a node that cannot exist.")
+            raise ValueError(
+                "the server's request for a secure sum names a node that cannot exist, which could expose this node's "
+                "secret key. Do not trust this server until you know the cause."
+            )
         if request.work == SHARE:
             return self._share(by_node(nodes, arrays[1], KEY_BYTES), int(arrays[2]))
         if request.work == MASK:
@@ -123,12 +132,17 @@ class Member:
         self._check_partners(len(reported & partners))
         # The threshold is that of the strictest partner, who could not refuse a sum that leaves this node out.
         if self._state.number not in reported or len(reported & partners) < self._state.threshold:
-            raise ValueError("the server asks for help with a sum that lacks this node, or has too few for the others.")
+            raise ValueError(
+                "the server asks to unmask a sum that lacks this node, or that has too few updates to protect the "
+                "other nodes, so this node withholds its secret shares. If this happens often, make more nodes "
+                "available."
+            )
         self._state, shares = protocol.unmask(self._state, reported, partners - reported)
         return [as_rows(shares.values())]
 
     def _check_partners(self, partners: int) -> None:
         if partners + 1 < self._fewest:
             raise ValueError(
-                f"the server could decrypt a sum of {partners + 1} updates, and it demands {self._fewest}."
+                f"the server could decrypt a sum of {partners + 1} updates, but this node demands at least "
+                f"{self._fewest}. Let more nodes take part in a round, or lower Node(fewest=)."
             )

@@ -19,7 +19,7 @@ _STATES = 4
 """The newest states that a node keeps, beside that of the server's checkpoint."""
 
 _TAG = 0x6A666565  # begins the trailer
-ANEW = "without it, its client state and any privacy budget begin anew"
+ANEW = "without that saved state, the node's client state and any privacy budget start from the beginning"
 
 
 class Update(NamedTuple):
@@ -101,7 +101,7 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool =
         spent, arrays = found, arrays[:-1]
     stored, expected = ([(x.ndim if grows else x.shape, x.dtype) for x in some] for some in (arrays[1:], first))
     if stored != expected * len(numbers):
-        raise ValueError("is of another method or model")
+        raise ValueError("is of another method or model than this node's")
     states = [(int(number), arrays[1 + i * count : 1 + (i + 1) * count]) for i, number in enumerate(numbers)]
     return Memory(states, spent, run, last)
 

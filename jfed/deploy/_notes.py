@@ -23,7 +23,10 @@ _WARNINGS, _CHARACTERS = 20, 1000  # that a node reports, and of each
 REPORT_BYTES = _columns.MOST_BYTES + 2**18
 """The length of a report, at most."""
 
-READ_ALIKE = "read all tables with the same columns and classes, by read_table(..., like=) and the rules of one of them"
+READ_ALIKE = (
+    "Give all tables the same columns and classes, by reading each with data.read_table(..., like=rules) and the same "
+    "rules, those of the first table"
+)
 
 
 class Offer(NamedTuple):

@@ -40,17 +40,17 @@ class SecureSum:
         slots = len(clients.ids)
         if not 2 <= slots <= _words.MOST_SLOTS:
             raise ValueError(
-                f"deploy(summed_as=...): the cohort has the size {slots}; for a secure sum, sample between 2 and "
-                f"{_words.MOST_SLOTS} nodes."
+                f"deploy(summed_as=...): a secure sum needs between 2 and {_words.MOST_SLOTS} nodes, but the cohort "
+                f"has the size {slots}. Use a sampler that draws a number of nodes in that range."
             )
         summation: Tree = _works.summation_of(clients)
         has_poisson_noise = summation.apart and clients.drawn.usual_clients
         if has_poisson_noise and not protection_of(summation).public_participation:
             messages.warn(
                 messages.NoPrivacyGuarantee,
-                "deploy(summed_as=...): a secure sum of too few nodes is discarded, so one node can decide whether "
-                "others count, and an epsilon for Poisson sampling does not hold",
-                "Take the sampler and summed_as of privacy.mechanism(..., secure=privacy.secure_aggregation())",
+                "deploy(summed_as=...): an epsilon for Poisson sampling does not hold here, because a secure sum of "
+                "too few nodes is discarded, so one node's presence can decide whether the others count",
+                "Use the sampler and summed_as of privacy.mechanism(..., secure=privacy.secure_aggregation())",
             )
         self._size, self._fewest = (slots, clients.drawn.at_most), _masking.fewest_of(one)
         self._layout = _words.Layout(one.reply)
@@ -74,25 +74,35 @@ class SecureSum:
             members = _satisfied({i: fewest for i, fewest in demands.items() if fewest})
             if min(filter(None, demands.values()), default=0) > len(ids):
                 raise ValueError(
-                    f"deploy.over: each node demands a secure sum of more than the {len(ids)} updates that a round "
-                    "can have; sample more nodes, or lower `fewest` at the nodes."
+                    f"deploy.over: each node demands a secure sum of more than the {len(ids)} updates that a round can "
+                    "have. Sample more nodes per round, or lower Node(fewest=) at the nodes."
                 )
             if not members or len(members) < len(fixed):  # waiting has not helped, or could not
-                _works.tell(f"the secure sum is discarded: its nodes demand more updates than {len(demands)} can give")
+                _works.tell(
+                    "the secure sum is discarded, because the nodes demand a sum of more updates than the "
+                    f"{len(demands)} nodes that answered can give. Start more nodes, or lower Node(fewest=)"
+                )
                 break
             for i in sorted(demands.keys() - members - without_update):
-                _works.tell(f"{ask.listed([i])} demands a sum of {demands[i]} updates; the round goes on without")
+                _works.tell(
+                    f"{ask.listed([i])} demands a secure sum of at least {demands[i]} updates, but this round has "
+                    "fewer, so the round continues without that node"
+                )
             threshold = max((len(members) - 1) // 2 + 1, max(demands[i] for i in members) - 1)
             phases = _Phases(ask, requests[members[0]].number, threshold, needs_all=bool(fixed))
             try:
                 reported, total = self._decrypted(phases, {i: public[i] for i in members}, times)
                 break
             except _NoSum as why:
-                _works.tell(f"the secure sum is discarded: {why}")
+                _works.tell(f"the secure sum is discarded, because {why}")
                 phases.discard()
                 fixed = phases.unmasked or fixed
                 if attempt == _ATTEMPTS:
-                    ask.give_up(requests, self._fewest, f"its secure sum was discarded {attempt} times: {why}")
+                    ask.give_up(
+                        requests,
+                        self._fewest,
+                        f"its secure sum was discarded {attempt} times, the last time because {why}",
+                    )
         return reported, [np.isin(ids, reported), np.isin(ids, list(without_update)), *self._layout.arrays(total)]
 
     def mapped(self, shared: Shared, clients: Cohort, results: list[jax.Array]) -> tuple[Tree, Tree]:
@@ -132,7 +142,9 @@ class SecureSum:
         answers = _typed(ask.until(requests, like, needs), like)
         demands = demands_in(dict(answers))
         for i in sorted(answers.keys() - demands.keys()):
-            _works.tell(f"{ask.listed([i])} answered with an invalid public key; the round goes on without")
+            _works.tell(
+                f"{ask.listed([i])} answered with an invalid public key, so the round continues without that node"
+            )
         return demands, {i: answers[i][1].tobytes() for i in demands}
 
     def _decrypted(
@@ -158,7 +170,9 @@ class SecureSum:
         left = protocol.mask_keys_left(server, reported, shares)
         total = protocol.unmasked(self._layout.total(list(masked.values())), left)
         if total[-1] != sum(times[i] for i in reported):
-            raise _NoSum("its masks do not cancel, so a node has sent wrong words or shares")
+            raise _NoSum(
+                "its masks do not cancel, which means that a node has sent a wrong masked update or wrong secret shares"
+            )
         return reported, total
 
 
@@ -185,7 +199,7 @@ class _Phases:
         needed = len(arrays) if self._needs_all and not self.unmasked else self.threshold + 1
         if len(answers) < needed:
             gone = self._ask.listed(arrays.keys() - answers.keys())
-            raise _NoSum(f"it needs {needed} nodes to its end, and has lost {gone}")
+            raise _NoSum(f"it needs {needed} nodes to stay until its end, and has lost {gone}")
         return answers
 
     def discard(self) -> None:

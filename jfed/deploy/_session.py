@@ -65,7 +65,10 @@ class Session:
             return dict.fromkeys(clients, self._next(t, work))
         self._turns.update(list(clients))
         if max(self._turns.values(), default=0) > PER_ROUND:
-            raise ValueError(f"deploy.over: a round asks a node more than {PER_ROUND} times. Make it several rounds.")
+            raise ValueError(
+                f"deploy.over: one round of this method sends a node more than {PER_ROUND} requests, which is the "
+                "limit. Split the method's round into several rounds."
+            )
         return {client: t * PER_ROUND + self._turns[client] for client in clients}
 
     def _next(self, t: int, work: str) -> int:

@@ -48,19 +48,24 @@ class Terms(NamedTuple):
         """Refuses a method in which the node would send something without the protection that it demands."""
         for doubt in doubts:
             if self.updates is not None and doubt.category == messages.NoPrivacyGuarantee.__name__:
-                raise ValueError(f"Node(budget=...): it would not hold. {doubt.text}")
+                raise ValueError(
+                    "Node(budget=...): this privacy budget is refused, since it would not hold with this method. "
+                    f"{doubt.text}"
+                )
         for one in works:
             if self.fewest and not _works.is_masked(one.client):
                 raise ValueError(
-                    f"Node(fewest={self.fewest}): this method sends messages outside a secure sum; take a synchronous "
-                    "one such as fedavg, with summed_as=privacy.secure_aggregation()."
+                    f"Node(fewest={self.fewest}): fewest needs secure aggregation, but this method sends messages "
+                    "outside a secure sum. Use a synchronous method such as fedavg, with "
+                    "summed_as=privacy.secure_aggregation()."
                 )
             noises = _works.noises(one.work, one.client, one.remembered)
             is_covered = one.work.send is not None and noises and noises >= self._noises()
             if self.updates is not None and not is_covered:
                 raise ValueError(
-                    "Node(budget=...): this method sends messages that no noise covers; take one such as fedavg, with "
-                    "the work, summed_as and uplink of privacy.mechanism."
+                    "Node(budget=...): a privacy budget needs DP noise on everything that the node sends, but this "
+                    "method sends messages that no noise covers. Use a method such as fedavg, with the work, summed_as "
+                    "and uplink of privacy.mechanism."
                 )
 
     def check_noise(self, who: str, rows: int, works: Iterable[_works.Own]) -> None:
@@ -69,22 +74,25 @@ class Terms(NamedTuple):
             return
         work = self.mechanism.work
         calibrated = _declared.of(Made(work, self.mechanism.uplink, self.mechanism.summed_as))
-        cure = "make the method of the mechanism's work, summed_as and uplink"
+        cure = "Build the method from the work, summed_as and uplink of the privacy.mechanism that you gave as budget="
         for one in works:
             own = one.declared.noises(rows)
             for group, least in calibrated.noises(rows).items():
                 if own.get(group, least) < least and _declared.differ(own[group], least):
                     raise ValueError(
-                        f"{who}: its method has the noise multiplier {own[group]:.4g}, and its budget needs "
-                        f"{least:.4g}; {cure}."
+                        f"{who}: its method has the noise multiplier {own[group]:.4g}, but its privacy budget needs at "
+                        f"least {least:.4g}. {cure}."
                     )
             if work.by_example and (why := _other_batches(one, work, calibrated, rows)):
-                raise ValueError(f"{who}: its method {why} than its budget is calibrated for; {cure}.")
+                raise ValueError(f"{who}: its method {why} than its privacy budget is calibrated for. {cure}.")
 
     def check_without_file(self, where: str) -> None:
         """Refuses a budget that a restart would renew."""
         if self.updates is not None:
-            raise ValueError(f"{where}(memory=None): a restart would renew the node's budget; give memory= a path.")
+            raise ValueError(
+                f"{where}(memory=None): without a file that records the privacy spent, a restart would renew the "
+                "node's budget. Give memory= the path of a file in which the node can save its state."
+            )
 
     def charged(self, who: str, spent: Spent, request: Request, cost: int = 1) -> Spent:
         """What is spent after an update that counts as `cost`; refuses one that the budget does not cover."""
@@ -95,8 +103,8 @@ class Terms(NamedTuple):
         updates = before + (max(request.round - last_round, 1) if self.is_sampled else 1) + cost - 1
         if updates > self.updates:
             raise ValueError(
-                f"{who}: its privacy budget is spent, so it stops; a new memory= file grants a further one, "
-                "whose epsilon adds to it."
+                f"{who}: its privacy budget is spent, so the node stops training. To grant a second budget, restart "
+                "the node with a new memory= file. The epsilons of both budgets then add up."
             )
         return Spent(updates, request.round, self.updates)
 
@@ -104,17 +112,22 @@ class Terms(NamedTuple):
         """The updates of the budget that a request costs; more than one is refused, unless a round in Python asks."""
         _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
         if size > rows:
-            raise ValueError(f"{who}: it has {rows} rows, and the run counts on {size}; give it those that it had.")
+            raise ValueError(
+                f"{who}: it has {rows} rows, but the run expects {size}. Restart the node with the data that it had "
+                "when the run began."
+            )
         if self.updates is None:
             return 1
-        cure = "which its budget does not cover; use the sampler of privacy.mechanism"
+        cure = "which its budget does not cover. At the server, use the sampler of privacy.mechanism"
         if times > 1:
-            raise ValueError(f"{who}: the server would count its update {times} times, {cure}.")
+            raise ValueError(f"{who}: the server would count this node's update {times} times, {cure}.")
         if not one.work.by_example:
             return 1
         cost = max(math.ceil(steps / max(int(one.work.steps(np.int32(rows))), 1)), 1)
         if start != 0 or size != rows or (cost > 1 and not in_python):
-            raise ValueError(f"{who}: the server asks for {steps} steps on {size} of its {rows} rows, {cure}.")
+            raise ValueError(
+                f"{who}: the server asks this node for {steps} local steps on {size} of its {rows} rows, {cure}."
+            )
         return cost
 
     def limits(self) -> Limits | None:
@@ -146,21 +159,29 @@ def _other_batches(one: _works.Own, work: ClientWork, calibrated: _declared.Decl
     is_known = "local.sgd(batch_size)" in own
     names = [name for name in ("local.sgd(batch_size)", "local.poisson_batches(largest_rate)") if name in needed]
     is_likelier = any(max(own.get(name, [math.inf])) > max(needed[name]) for name in names)
-    return "has larger batches, or draws them otherwise," if is_known and is_likelier else ""
+    return "uses larger batches or a different batch sampling" if is_known and is_likelier else ""
 
 
 def of(fewest: int | None, budget: Mechanism | int | None, simulated_noise: bool) -> Terms:
     """Checks the options of a `Node`."""
     if fewest is not None:
-        _validate.whole_number("Node", "fewest", fewest, "the sum of one update would show it", low=2)
+        _validate.whole_number(
+            "Node", "fewest", fewest, "a sum of only one update would reveal that update, so use 2 or more", low=2
+        )
     terms = Terms(fewest or 0, simulated_noise=simulated_noise)
     if budget is None:
         return terms
     if simulated_noise:
-        raise ValueError("Node(budget=..., simulated_noise=True): the server knows that noise; leave out one of them.")
+        raise ValueError(
+            "Node(budget=..., simulated_noise=True): the server knows that noise (it is simulated from the server's "
+            "key), so no privacy budget would hold. Remove simulated_noise=True for real privacy, or remove budget= "
+            "for a test."
+        )
     if isinstance(budget, Mechanism):
         covered = _marks.of(budget.guarantee.spent).covered or Covered(noise="")
         terms = terms._replace(is_sampled=bool(covered.rounds_sampled), mechanism=budget)
         budget = covered.rounds_sampled or covered.turns
-    _validate.whole_number("Node", "budget", budget, "give a privacy.mechanism, or a number of updates", low=1)
+    _validate.whole_number(
+        "Node", "budget", budget, "give a privacy.mechanism, or the number of updates that the node may send", low=1
+    )
     return terms._replace(updates=budget)

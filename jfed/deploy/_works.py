@@ -135,7 +135,11 @@ def built(
         one = own_work(work, shared, cohort)
         work, shared, cohort = delivered(work, shared, cohort)
         if one.name[:SHAPES] in [name[:SHAPES] for name in works]:
-            raise ValueError("Node(make): the method has two kinds of work of the same shapes, which nodes confuse.")
+            raise ValueError(
+                "Node(make): a round of this method gives clients two tasks with the same input and output shapes, so "
+                "a node cannot tell them apart. Change the method so that it has a single task, or so that the shapes "
+                "of its tasks differ."
+            )
         works[one.name] = one
         results = jax.eval_shape(functools.partial(clients.vectorised(), work), shared, cohort)
         nothing = jnp.zeros(())
@@ -186,13 +190,14 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     """
     if is_federated(clients) and "summed" in clients.state and summation_of(clients) is None:
         raise ValueError(
-            "deploy(summed_as=...): a wrapper hides the client map from the method, which would only simulate its "
-            "protection; decorate the wrapper with functools.wraps(client_map)."
+            "deploy(summed_as=...): a wrapper hides the client map of deploy.over from the method, so the protection "
+            "of summed_as would only be simulated. Decorate your wrapper with functools.wraps(client_map)."
         )
     if is_masked(clients) and work.send is None:
         raise ValueError(
-            "deploy(summed_as=...): the server of this method reads the state of each client, which a secure sum "
-            "cannot hide; take another method, such as fedavg."
+            "deploy(summed_as=...): the server of this method reads the state of each client, so secure aggregation "
+            "cannot hide the clients from it. Use a method that only sums updates, such as fedavg, or remove "
+            "summed_as=."
         )
     client = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
     reply = jax.eval_shape(lambda s, c: finished(work, s, c, work.start(s, c)), shared, client)
@@ -206,7 +211,10 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     if is_masked(clients):
         name = MASKED + name[1:]
         if any(x.dtype != jnp.uint32 for x in jax.tree.leaves(reply.codes)):
-            raise ValueError("deploy(summed_as=...): masks need codes of uint32; end it with privacy.fixed_point().")
+            raise ValueError(
+                "deploy(summed_as=...): secure aggregation can only mask updates that are encoded as uint32. Make "
+                "privacy.fixed_point() the last step of summed_as."
+            )
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 
 

@@ -64,8 +64,8 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
         node = node_of(context)
         if message.content["request"]["work"].startswith(_works.MASKED):
             raise ValueError(
-                "flower.client_app: Flower starts a new process for each message, which loses the keys of a secure "
-                "sum; use deploy.listen and deploy.run_node."
+                "flower.client_app: secure aggregation does not work over Flower, which starts a new process for each "
+                "message and so loses the node's keys. Use deploy.listen and deploy.run_node instead."
             )
         if memory is None:
             processes.check_without_file(node, "flower.client_app")
@@ -107,14 +107,15 @@ def nodes(grid: Any, *, wait_for: int = 1, timeout: float = 600.0) -> "FlowerNod
         numbers = [client for client in list(found.clients.values())[known:] if client is not None]
         if len(set(numbers)) < len(numbers):  # both are alive, so none of them is the other started again
             raise ValueError(
-                f"nodes(): {len(numbers)} nodes have the clients {sorted(set(numbers))}; give each a number of its own."
+                f"nodes(): {len(numbers)} nodes have the clients {sorted(set(numbers))}, so some nodes share a client "
+                "number. Give each Node a different client=."
             )
         if len(found.rows()) >= wait_for:
             return found
         if time.monotonic() > deadline:
             raise ValueError(
-                f"nodes(wait_for={wait_for}): {len(found.rows())} connected within {timeout:g} seconds; "
-                "start the others, or raise timeout."
+                f"nodes(wait_for={wait_for}): only {len(found.rows())} connected within {timeout:g} seconds. Start the "
+                "other nodes, or raise timeout."
             )
         time.sleep(0.5)
 
@@ -168,7 +169,10 @@ class FlowerNodes:
         self._missing = (self._missing | requests.keys()) - answers.keys()
         self._answering = (self._answering | answers.keys()) - self._missing
         if not self._answering and (refusals := [failed[node] for node in ids.values() if node in failed]):
-            raise ValueError(f"no node could answer; the first said: {refusals[0]}")
+            raise ValueError(
+                "no node could answer the server, so the run stops. The first node failed with this error: "
+                f"{refusals[0]}"
+            )
         for node, reason in failed.items():
             what = f"{'a new node' if node in new else f'node {self.clients[node]}'} failed: {reason}"
             tell(what)
@@ -202,7 +206,10 @@ class FlowerNodes:
         """Notes which client a node is, by its answer to a query."""
         client = int(reply["client"])
         if client in self._ids:
-            tell(f"node {client} has started again; if it has not, two nodes have this number")
+            tell(
+                f"node {client} has started again. If you did not restart it, two nodes have the same client number, "
+                "so give each Node a different client="
+            )
         self.clients[node], self._ids[client], self._rows[client] = client, node, int(reply["rows"])
 
 

@@ -91,12 +91,15 @@ class Node:
             nothing.
           name: what messages call this node; by default its number.
         """
-        _validate.whole_number("Node", "client", client, "clients are numbered from 0")
+        _validate.whole_number("Node", "client", client, "give this node's client number, counting from 0")
         _validate.flags("Node", check_frozen=check_frozen, simulated_noise=simulated_noise)
         self._terms = _terms.of(fewest, budget, simulated_noise)
         sizes = {np.shape(x)[0] for x in jax.tree.leaves(examples)}
         if len(sizes) != 1 or 0 in sizes:
-            raise ValueError(f"Node(client={client}): its leaves have {sorted(sizes)} rows; give one number above 0.")
+            raise ValueError(
+                f"Node(client={client}): the arrays of its examples have {sorted(sizes)} rows. Give all arrays the "
+                "same number of rows, and at least one."
+            )
         (self.rows,) = sizes
         self.client, self.name, self._check_frozen = client, name, check_frozen
         self._accepted = set[tuple[str, str]]()  # works, each with a frozen model of the server
@@ -133,7 +136,10 @@ class Node:
         try:
             memory = _memory.read(arrays, self._first, grows=self._in_python is not None)
         except ValueError as error:
-            raise ValueError(f"{who_is(self)}: this memory {error}; {_memory.ANEW}.") from None
+            raise ValueError(
+                f"{who_is(self)}: the saved state given as its memory {error}. Restore the state that this node saved "
+                f"in this run; {_memory.ANEW}."
+            ) from None
         self._memory = memory._replace(spent=max(self._memory.spent, memory.spent))
 
     def alike(self, examples: Tree, *, client: int, rows: int | None = None, name: str | None = None) -> "Node":
@@ -190,7 +196,10 @@ class Node:
         one = self._work_for(request, offer, size)
         like = _works.arrays_of((one.shared, one.client))
         if flaw := misfit(arrays, like):
-            raise ValueError(f"{who}: the server has sent {flaw}; run the same version on both sides.")
+            raise ValueError(
+                f"{who}: the server has sent {flaw}. Run the same version of jfed, with the same model, on the server "
+                "and on this node."
+            )
         arrays = [np.asarray(x, expected.dtype) for x, expected in zip(arrays, like, strict=True)]
         cost = self._terms.cost_of(who, self.rows, one, arrays, times, in_python=self._in_python is not None)
         memory = self._memory_before(request, offer or _notes.Offer())
@@ -202,7 +211,10 @@ class Node:
         else:
             spent = self._terms.charged(who, memory.spent, request, cost) if noises else memory.spent
             if spent.updates and not memory.spent.updates:
-                tell(f"{who}: its memory has no update yet, so its privacy budget of {spent.out_of} begins now")
+                tell(
+                    f"{who}: its saved state records no earlier update, so its privacy budget of {spent.out_of} "
+                    "updates begins now"
+                )
             update = _memory.Update(digest, *self._updated(one, arrays, memory.states[-1][1], offer))
         after = memory.after(request.number, update, spent, offer.saved if offer else 0)
         is_private = bool(noises) or self._terms.updates is not None
@@ -216,7 +228,10 @@ class Node:
     def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Own:
         """This node's own work of the name that a request has."""
         if offer and (difference := _columns.difference(offer.columns, self._columns, ("there", "here"))):
-            raise ValueError(f"{who_is(self)}: the server has other data, since {difference}; {_notes.READ_ALIKE}.")
+            raise ValueError(
+                f"{who_is(self)}: the server has a table that does not match this node's, since {difference}. "
+                f"{_notes.READ_ALIKE}."
+            )
         works = self._own_works(offer, size)
         one = _agreement.own_work(works, request.work, offer, who_is(self), check_model=self._check_frozen)
         if request.frozen and self._check_frozen and (one.name, request.frozen) not in self._accepted:
@@ -228,7 +243,10 @@ class Node:
         exchange = "" if offer is None else offer.exchange
         if bool(exchange) != (self._in_python is not None):
             side = "the server" if exchange else "this node"
-            raise ValueError(f"{who_is(self)}: only {side} has a round in Python; build the same on both sides.")
+            raise ValueError(
+                f"{who_is(self)}: only {side} has a round in Python (algorithms.in_python). Build the same method and "
+                "model on the server and on this node."
+            )
         if self._in_python is not None:
             one = self._in_python.work(exchange, self, self._examples)
             return {one.name: one}
@@ -246,8 +264,9 @@ class Node:
         except LookupError as error:
             what = "what it has spent of its privacy budget" if has_budget else "its client state"
             raise ValueError(
-                f"{who_is(self)}: its memory lacks {what} after round {error}, from which the server goes on; start it "
-                "with the memory= file that it had in this run (a site: with its --out), or begin a new run."
+                f"{who_is(self)}: the server continues after round {error}, but this node has no record of {what} "
+                "after that round. Restart the node with the memory= file that it used in this run (for `jfed site`, "
+                "the same --out), or begin a new run."
             ) from None
 
     def _updated(self, one: _works.Own, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
@@ -300,14 +319,15 @@ class Node:
         if _frozen.differ_in_constants(frozen, of_node):
             messages.warn(
                 messages.DoubtfulModel,
-                f"{who_is(self)}: {difference} at the server",
-                "Use the same on both sides if it is a frozen model, or Node(check_frozen=False) if it is this "
-                "node's own, as a whitening matrix is",
+                f"{who_is(self)}: a constant array of the model differs between this node and the server "
+                f"({difference})",
+                "If the array belongs to a frozen model, load the same model on both sides; if it is this node's own, "
+                "such as a whitening matrix, pass Node(check_frozen=False)",
             )
         elif difference:
             raise ValueError(
-                f"{who_is(self)}: the server has another frozen model ({difference}); take the same model, "
-                "revision, dtype, bits and alpha on both sides, or Node(check_frozen=False) if they are to differ."
+                f"{who_is(self)}: the server has another frozen model ({difference}). Use the same model, revision, "
+                "dtype, bits and alpha on both sides, or pass Node(check_frozen=False) if they are meant to differ."
             )
         self._accepted.add((one.name, frozen))
 
@@ -343,4 +363,9 @@ def _without_values(doubt: messages.Doubt) -> messages.Doubt:
     """A warning about data may quote them, which no noise covers."""
     if doubt.category != messages.DoubtfulData.__name__:
         return doubt
-    return doubt._replace(text="Its data raised a warning, which stays in its own log under differential privacy.")
+    return doubt._replace(
+        text=(
+            "This node's data raised a warning. Under differential privacy its text is not sent to the server, so read "
+            "it in the node's own log."
+        )
+    )

@@ -62,19 +62,25 @@ def listen(
     Raises:
       ValueError: if the address is taken, or too few nodes connect in time.
     """
-    _validate.at_least_one("listen", "nodes", nodes, "it is the number of nodes to wait for")
+    _validate.at_least_one("listen", "nodes", nodes, "give the number of nodes to wait for")
     _transport.check_key("listen", authkey, _KEY)
     context = None if tls is None else _tls.of_server("listen", tls)
     if authority is not None:
         if context is None:
-            raise ValueError("listen(authority=..., tls=None): certificates need TLS; give tls=(certificate, key) too.")
+            raise ValueError(
+                "listen(authority=..., tls=None): checks of the nodes' certificates need TLS. Also give "
+                "tls=(certificate, key), the server's two PEM files."
+            )
         context = _tls.demanding_certificates(context, "listen", authority)
     if names is not None:
         _check_names(names, nodes)
     try:
         door = socket.create_server(address)
     except OSError as error:
-        raise ValueError(f"listen(address={address}): {error.strerror}; choose another port.") from error
+        raise ValueError(
+            f"listen(address={address}): the server cannot listen there ({error.strerror}). Give an address of this "
+            "machine with a free port."
+        ) from error
     transport = Processes(door, authkey, tls=context, names=names, checks_names=authority is not None)
     try:
         transport.wait_for(nodes, timeout)
@@ -88,7 +94,10 @@ def listen(
 def _check_names(names: Sequence[str], nodes: int) -> None:
     are_words = not isinstance(names, str) and all(isinstance(name, str) and name for name in names)
     if not are_words or len({*names}) != len(names) or len(names) < nodes:
-        raise ValueError(f"listen(names={names!r}, nodes={nodes}): give a list with a different word for each client.")
+        raise ValueError(
+            f"listen(names={names!r}, nodes={nodes}): names must be a list of at least {nodes} non-empty strings. Give "
+            "a different name for each client."
+        )
 
 
 def run_node(
@@ -126,7 +135,8 @@ def run_node(
     if credential is not None:
         if context is None:
             raise ValueError(
-                "run_node(credential=..., tls=None): it needs TLS; give tls= the server's certificate too."
+                "run_node(credential=..., tls=None): a node can only show its certificate over TLS. Also give tls= the "
+                "PEM file of the server's certificate."
             )
         context = _tls.with_certificate(context, "run_node", "credential", credential)
     who = who_is(node)
@@ -161,7 +171,7 @@ def run_node(
 
     @contextlib.contextmanager
     def compiling() -> Iterator[None]:
-        say("compiles")
+        say("compiling the training program")
         with line.compiling():
             yield
 
@@ -169,13 +179,16 @@ def run_node(
     end: _transport.Message | None = None
     served = False
     while end is None:
-        say(f"waits for the server at {address[0]}:{address[1]}")
+        say(f"waiting for the server at {address[0]}:{address[1]}")
         try:
             hello = (node.client, node.rows, _wire.PROTOCOL)
             line = _transport.join(f"run_node(address={address})", address, authkey, timeout, hello, context)
         except ConnectionError as error:
             if served:
-                raise ConnectionError(f"{who}: the server did not start again ({error}).") from error
+                raise ConnectionError(
+                    f"{who}: the connection to the server was lost, and the node could not reconnect ({error}). "
+                    "Restart the server, and then this node."
+                ) from error
             raise ValueError(str(error)) from error
         served, line.too_late, line.limit = True, forget, getattr(node, "_request_bytes", math.inf)
         with line:
@@ -186,9 +199,9 @@ def run_node(
             except _frames.Oversized as error:
                 _refuse_oversized(line, who, error)
             except _transport.Nonsense as error:
-                say(f"the server sent {error}; run the same version of jfed on both sides")
+                say(f"the server sent {error}. Run the same version of jfed on the server and on all nodes")
             except _transport.LOST:
-                say("the server is gone")
+                say("the connection to the server is lost, so this node tries to reconnect")
     if end.kind == _transport.REFUSED:
         raise ValueError(f"{who}: {end.text()}")
 
@@ -220,7 +233,7 @@ def remember(node: Node, file: Path) -> None:
             node.memory = _transport.unpacked(file.read_bytes())
     except OSError as error:
         raise ValueError(
-            f"{who_is(node)}: memory={file} cannot be read ({error}). Restore that file; {_memory.ANEW}."
+            f"{who_is(node)}: the file memory={file} cannot be read ({error}). Restore that file; {_memory.ANEW}."
         ) from error
 
 
@@ -231,5 +244,6 @@ def save(node: Node, file: Path) -> None:
         _files.write(file, _transport.packed(node.memory))
     except OSError as error:
         raise ValueError(
-            f"{who_is(node)}: memory={file} cannot be written ({error}); make room, or move it to another place."
+            f"{who_is(node)}: the file memory={file} cannot be written ({error}). Either make room on that disk, or "
+            "move the file to a writable folder and give its new path."
         ) from error

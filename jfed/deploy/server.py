@@ -23,7 +23,8 @@ from jfed.deploy.node import Asked, Make, Node, Request, asked, flat, own, resto
 
 _LARGE = 2**16  # bytes of an array that gets pages of its own
 _NO_DERIVATIVE = (
-    "deploy.over: nodes send no derivatives; to differentiate the rounds, simulate them without client_map."
+    "deploy.over: nodes send no derivatives, so deployed rounds cannot be differentiated. To differentiate them, "
+    "simulate the clients by building the method without client_map=deploy.over(...)."
 )
 
 
@@ -92,7 +93,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
     Returns:
       The method's `client_map`.
     """
-    _validate.positive("over", "timeout", timeout, "600 seconds is the default")
+    _validate.positive("over", "timeout", timeout, "give the seconds to wait for the nodes, such as 600")
     _validate.flags("over", simulated_noise=simulated_noise)
     ask = Asker(nodes, timeout)
     session = Session(ask)
@@ -149,8 +150,8 @@ def _check_repeats(ids: np.ndarray, weights: np.ndarray) -> None:
     """A node weights its update before a secure sum, and sends it once for all its slots."""
     if len({*zip(ids.tolist(), weights.tolist(), strict=True)}) > len({*ids.tolist()}):
         raise ValueError(
-            "deploy(summed_as=...): the sampler has drawn a node twice with different weights; draw it once, with "
-            "their sum."
+            "deploy(summed_as=...): the sampler has drawn a node twice with different weights, but a node sends only "
+            "one weighted update to a secure sum. Let the sampler draw each node once, with the sum of its weights."
         )
 
 
@@ -230,8 +231,8 @@ def _of_one_run(inputs: list[jax.Array]) -> list[jax.Array]:
 @_of_one_run.def_vmap
 def _refuse_runs(count: int, *_: Tree) -> NoReturn:
     raise ValueError(
-        f"deploy.over: nodes serve one run at a time, not a batch of {count} as in run.sweep, value_by_training or "
-        "vmap; call run.scan_rounds for each run in a Python loop."
+        f"deploy.over: nodes serve one run at a time, but were asked for {count} runs at once (by run.sweep, "
+        "value_by_training or vmap). Call run.scan_rounds for each run in a Python loop."
     )
 
 
@@ -250,8 +251,9 @@ def _start_at_nodes(
         else:
             messages.warn(
                 messages.DoubtfulTraining,
-                "deploy.over: the sampled rows do not match the nodes' data, so each node trains on its first rows",
-                "Give the sampler the population that deploy.population makes",
+                "deploy.over: the rows that the sampler chose in the server's population do not match the nodes' data, "
+                "so each node trains on its first rows instead",
+                "Run the rounds on the population from deploy.population(nodes, examples)",
             )
     return within
 
@@ -265,7 +267,10 @@ def population(nodes: Nodes, examples: Tree) -> Population:
     """
     rows = nodes.rows()
     if not rows:
-        raise ValueError("population(nodes): no node is connected; start the nodes first.")
+        raise ValueError(
+            "population(nodes): no node is connected, so the clients' sizes are unknown. Start the nodes before "
+            "calling deploy.population."
+        )
     size = np.zeros(max(rows) + 1, np.int32)
     size[list(rows)] = list(rows.values())
     none = jax.tree.map(lambda x: jnp.zeros((0, *np.shape(x)[1:]), jnp.asarray(x).dtype), examples)

@@ -94,15 +94,18 @@ def ad_psgd(
     graph.check_symmetric("ad_psgd", topology)
     n = graph.peers(topology)
     gradients = n if gradients is None else gradients
-    _validate.at_least_one("ad_psgd", "gradients", gradients, "leave it out for one a peer")
+    _validate.at_least_one(
+        "ad_psgd", "gradients", gradients, "leave it out to compute as many gradients per round as there are peers"
+    )
     duration = exponential(1.0) if duration is None else duration
     optimizer = optimizer_of("ad_psgd", optimizer)
     client_map = vectorised() if client_map is None else client_map
     if work.by_example:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            "ad_psgd(work with DP-SGD): a fast peer trains several times in a round, so no epsilon by rounds holds",
-            "Take dpsgd",
+            "ad_psgd(work with DP-SGD): a fast peer trains several times in a round, so an epsilon that is computed "
+            "from the number of rounds does not hold",
+            "Use gossip.dpsgd, in which each peer trains once per round",
         )
 
     def init_fn(params: Tree) -> PairsState:

@@ -88,7 +88,14 @@ def choco_step_size(topology: graph.Topology, *, quality: float) -> float:
     >>> round(choco_step_size(complete(4), quality=1.0), 4)
     0.0667
     """
-    _validate.within("choco_step_size", "quality", quality, np.finfo(np.float32).tiny, 1, "k / d for top_k")
+    _validate.within(
+        "choco_step_size",
+        "quality",
+        quality,
+        np.finfo(np.float32).tiny,
+        1,
+        "give the compressor's contraction factor, which for top_k is the fraction that it keeps",
+    )
     graph.check_static("choco_step_size", topology)
     graph.check_symmetric("choco_step_size", topology)
     delta, omega = measures.spectral_gap(topology), quality
@@ -100,8 +107,20 @@ def _choco(where, work, topology, compressor, step_size, options, *, overlap=Fal
     graph.check_static(where, topology)
     graph.check_rows(where, topology)
     graph.check_symmetric(where, topology)
-    _validate.positive(where, "step_size", step_size, "choco_step_size gives a safe one")
-    _validate.within(where, "step_size", step_size, 0, 1, "choco_step_size gives a safe one")
+    _validate.positive(
+        where,
+        "step_size",
+        step_size,
+        "gossip.choco_step_size(topology, quality=...) computes a step size that is sure to converge",
+    )
+    _validate.within(
+        where,
+        "step_size",
+        step_size,
+        0,
+        1,
+        "gossip.choco_step_size(topology, quality=...) computes a step size that is sure to converge",
+    )
     compressor = link_of(where, "compressor", compressor, num_clients=graph.peers(topology), contraction=True)
 
     def memory(params):

@@ -28,7 +28,7 @@ from jfed.core import Cohort, Population, Sampler
 @_origins.recorded
 def lost_messages(sampler: Sampler, rate: float) -> Sampler:
     """Each message is lost with probability `rate`, independently; the sender does not know."""
-    _validate.within("lost_messages", "rate", rate, 0, 1, "0.01 loses one in a hundred")
+    _validate.within("lost_messages", "rate", rate, 0, 1, "for example, use 0.01 to lose 1 % of the messages")
 
     def arrives(key, t, receiver, sender, n):
         return _at(key, receiver * n + sender) >= rate
@@ -46,8 +46,10 @@ def failed_links(sampler: Sampler, rate: float, *, rounds: int = 1, seed: int = 
     A link stays up or down for `rounds` rounds before it is drawn again. If that is above 1, `seed` selects the links
     that fail, and the run's key has no influence on them.
     """
-    _validate.within("failed_links", "rate", rate, 0, 1, "0.1 fails one in ten")
-    _validate.at_least_one("failed_links", "rounds", rounds, "1 draws anew in every round")
+    _validate.within(
+        "failed_links", "rate", rate, 0, 1, "for example, use 0.1 to let 10 % of the links between peers fail"
+    )
+    _validate.at_least_one("failed_links", "rounds", rounds, "use 1 to choose the failed links again in every round")
 
     def arrives(key, t, receiver, sender, n):
         # The key changes every round, so a failure that lasts longer must be drawn from another key.
@@ -67,7 +69,10 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
     """
     for name, value in (("first", first), ("last", 0 if last is None else last)):
         if not np.issubdtype(np.asarray(value).dtype, np.integer):
-            raise ValueError(f"joining({name}={_validate.shown(value)}): rounds are whole numbers.")
+            raise ValueError(
+                f"joining({name}={_validate.shown(value)}): {name} is a round number, and rounds are whole numbers. "
+                "Give one integer, or an integer array with one round per peer."
+            )
 
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Cohort:
         cohort = sampler(population, key, t)
@@ -76,7 +81,10 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
         def of(value):
             value = jnp.asarray(value)
             if value.shape not in ((), (n,)):
-                raise ValueError(f"joining: rounds of shape {value.shape} for {n} peers; give one, or [{n}].")
+                raise ValueError(
+                    f"joining: first= or last= has the shape {value.shape}, but there are {n} peers. Give one round "
+                    f"for all peers, or an array of {n} rounds."
+                )
             return jnp.take(value, cohort.ids, mode="clip") if value.ndim else value
 
         present = t >= of(first)
@@ -93,11 +101,17 @@ def recorded(sampler: Sampler, hears: Any) -> Sampler:
     """
     hears = np.asarray(hears)
     if hears.ndim != 3 or hears.shape[1] != hears.shape[2] or hears.dtype != bool or not hears.size:
-        raise ValueError(f"recorded(hears of {hears.dtype}{list(hears.shape)}): give [T, n, n] of bool.")
+        raise ValueError(
+            f"recorded(hears of {hears.dtype}{list(hears.shape)}): hears must record which messages arrived in each "
+            "round. Give a non-empty boolean array of shape [rounds, peers, peers]."
+        )
 
     def of(key, t, receiver, sender, n):
         if n != hears.shape[1]:
-            raise ValueError(f"recorded(hears of {hears.shape[1]} peers): there are {n}.")
+            raise ValueError(
+                f"recorded(hears of {hears.shape[1]} peers): the population has {n} peers, so the record does not fit. "
+                f"Give hears the shape [rounds, {n}, {n}]."
+            )
         return jnp.asarray(hears)[t % hears.shape[0], receiver, sender]
 
     return _arriving(sampler, of)

@@ -49,8 +49,9 @@ def d2(work: ClientWork, topology: graph.Topology, **options) -> Algorithm:
     smallest = 0.0 if graph.is_traced(topology) else measures.smallest_eigenvalue(topology)
     if smallest <= -1 / 3 + graph.TOLERANCE:
         raise ValueError(
-            f"d2(topology={topology.name!r}): its smallest eigenvalue is {smallest:.4g} and must be above -1/3; "
-            "take topology.lazy(topology)."
+            f"d2(topology={topology.name!r}): the mixing matrix's smallest eigenvalue is {smallest:.4g}, but D2 "
+            "converges only if it is above -1/3. Wrap the topology in gossip.topology.lazy(...), which raises its "
+            "eigenvalues."
         )
 
     def memory(params):

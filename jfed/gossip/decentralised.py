@@ -128,7 +128,10 @@ def decentralised(
     _validate.flags(where, by_edge=by_edge)
     for name, given in (("optimizer", optimizer), ("client_map", client_map)):
         if work is None and given is not None:
-            raise ValueError(f"{where}({name}=...): without work there is no training; leave it out.")
+            raise ValueError(
+                f"{where}({name}=...): without work the peers only average and do not train, so this argument has no "
+                f"effect. Leave out {name}=."
+            )
     n = graph.peers(topology)
     optimizer = optimizer_of(where, optimizer)
     client_map = by_default() if client_map is None else client_map
@@ -266,7 +269,10 @@ def allowed(where: str, options: dict, *, without: tuple[str, ...] = ()) -> dict
     for name in options:
         if name not in _OPTIONS - {*without}:
             choices = ", ".join(sorted(_OPTIONS - {*without}))
-            raise ValueError(f"{where}({name}=...): it takes {choices}, and sets the rest itself; leave it out.")
+            raise ValueError(
+                f"{where}({name}=...): this method does not accept that option. Remove {name}=, or use one of its "
+                f"options: {choices}."
+            )
     return options
 
 
@@ -305,8 +311,9 @@ def by_peer(where: str, cohort: Cohort, n: int) -> tuple[Cohort, jax.Array | Non
     shapes = [(x.shape, x.dtype) for x in jax.tree.leaves(cohort.state)]
     if shapes != [((cohort.ids.shape[0], n), jnp.bool_)]:
         raise ValueError(
-            f"{where}: cohort.state of {shapes}: messages that arrive are one array [C, {n}] of bool; see "
-            "gossip.conditions."
+            f"{where}: cohort.state contains {shapes}, but a gossip method expects there one array [C, {n}] of bool "
+            "that says which messages reach each of the cohort's C peers. Make the sampler with gossip.conditions, or "
+            "leave cohort.state empty."
         )
     (arrives,) = jax.tree.leaves(cohort.state)
     return clients, tree.put(jnp.ones((n, n), bool), cohort.ids, arrives)

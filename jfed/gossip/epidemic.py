@@ -77,8 +77,11 @@ def epidemic_oracle(work: ClientWork | None, peers: int, *, fanout: int, **optio
 
 
 def _epidemic(where, work, peers, fanout, links, options) -> Algorithm:
-    _validate.at_least_one(where, "peers", peers, "16 would do")
-    _validate.at_least_one(where, "fanout", fanout, "the paper takes about log2 of the peers")
+    _validate.at_least_one(where, "peers", peers, "give the number of peers, such as 16")
+    _validate.at_least_one(where, "fanout", fanout, "the paper uses about log2 of the number of peers")
     if fanout >= peers:
-        raise ValueError(f"{where}(peers={peers}, fanout={fanout}): it must be below peers; lower it, or add peers.")
+        raise ValueError(
+            f"{where}(peers={peers}, fanout={fanout}): fanout must be below peers, since each peer sends to that many "
+            "other peers. Lower fanout, or use more peers."
+        )
     return with_options(where, work, complete(peers), options, step=adapt_then_mix, lost=mix.renormalised, links=links)

@@ -71,7 +71,10 @@ def masked(mixing: mix.Mixing, *, bound: float) -> mix.Mixing:
 
         def combine(own: Tree, sent: Tree, weights: mix.Weights, key: jax.Array) -> Tree:
             if sent is not own:
-                raise ValueError("masked: this method sends codes or changes, and masks are for models; take another.")
+                raise ValueError(
+                    "masked: this method sends compressed codes or changes (as choco does), but only whole models can "
+                    "be masked. Remove masked(...) from mixing=, or use a method that averages models, such as dpsgd."
+                )
 
             def weighted_sum(models: jax.Array) -> jax.Array:
                 received = _received(mixer, weights.round, models, key, bound, scale)
@@ -120,7 +123,8 @@ def _check(where: str, topology: graph.Topology) -> None:
             when = f" in round {t}" if rounds > 1 else ""
             raise ValueError(
                 f"{where}(topology={topology.name!r}): peer {i} receives from peer {neighbours.pop()} only{when}, and "
-                "would see its model; take a graph in which peers have two or more neighbours, such as topology.ring."
+                "would see that peer's model despite the masks. Use a graph in which every peer has at least two "
+                "neighbours, such as topology.ring."
             )
 
 
@@ -179,7 +183,9 @@ def _mask(key: jax.Array, receiver: jax.Array, pair: jax.Array, d: int) -> jax.A
 
 def _scale(where: str, bound: float) -> Any:
     """The factor to fixed-point numbers, a power of two: weighted means stay below 2^30, half of the range."""
-    _validate.within(where, "bound", bound, 1e-18, 1e18, "it is the largest size of a number in a model")
+    _validate.within(
+        where, "bound", bound, 1e-18, 1e18, "give the largest absolute value that a parameter can have, such as 8.0"
+    )
     if not _validate.is_concrete(bound):
         fraction, exponent = jnp.frexp(lax.stop_gradient(jnp.asarray(bound, float)))
         return jnp.ldexp(1.0, 30 - exponent + (fraction == 0.5))
@@ -190,12 +196,18 @@ def _floats(params: Tree) -> Tree:
     """Models in JAX's default float."""
     for x in jax.tree.leaves(params):
         if not jnp.issubdtype(x.dtype, jnp.floating):
-            raise ValueError(f"masked: a leaf of {x.dtype} cannot be masked; models must be of floats.")
+            raise ValueError(
+                f"masked: the model has an array of {x.dtype}, but only floats can be masked. Convert that array to "
+                "floats, or remove it from the params."
+            )
     return jax.tree.map(lambda x: x.astype(float), params)
 
 
 def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:
-    raise ValueError("masked: this method or rule reads single messages, which masks hide; take one or the other.")
+    raise ValueError(
+        "masked: this method or aggregation rule reads single messages of neighbours, but masks reveal only their sum. "
+        "Remove masked(...) from mixing=, or use a method that only averages."
+    )
 
 
 def _nbytes(sent: Tree) -> int:

@@ -49,7 +49,8 @@ def personalised(
         names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
         if (count := sum(bool(is_local(name)) for name in names)) in (0, len(names)):
             raise ValueError(
-                f"personalised(is_local): it selects {count} of the leaves {names}; some must be local and some shared."
+                f"personalised(is_local): it selects {count} of the parameters {names}, but some must be local and "
+                "some shared. Let is_local return True for some of these names and False for the others."
             )
         return algorithm.init(params)
 

@@ -51,11 +51,11 @@ def quasi_global(
     mu = momentum if buffer_momentum is None else buffer_momentum
     _validate.positive(where, "learning_rate", learning_rate, "0.1 is usual")
     _validate.within(where, "momentum", momentum, 0, 1, "0.9 is usual")
-    _validate.within(where, "buffer_momentum", mu, 0, 1, "leave it out for that of the paper")
+    _validate.within(where, "buffer_momentum", mu, 0, 1, "leave it out to use the same value as momentum")
     _validate.flags(where, nesterov=nesterov)
     for name, value in (("momentum", momentum), ("buffer_momentum", mu)):
         if _validate.is_concrete(value) and value >= 1:
-            raise ValueError(f"{where}({name}={value!r}): {name} must be below 1; 0.9 is usual.")
+            raise ValueError(f"{where}({name}={value!r}): {name} must be below 1. A usual value is 0.9.")
     graph.check_rows(where, topology)
     eta = learning_rate
 

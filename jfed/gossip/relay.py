@@ -85,8 +85,8 @@ def _reverse(topology: graph.Topology) -> np.ndarray:
     oneway = [(j, i) for j, i in slot if (i, j) not in slot]
     if oneway or len(edges) != 2 * (n - 1) or not measures.is_connected(topology):
         raise ValueError(
-            f"relay(topology={topology.name!r}): it is no tree, in which one path joins any two; take chain, star "
-            "or binary_tree."
+            f"relay(topology={topology.name!r}): RelaySum needs an undirected tree (a connected graph without cycles), "
+            "and this graph is not a tree. Use topology.chain, topology.star or topology.binary_tree."
         )
     reverse = np.zeros((source.shape[0], n), np.int32)
     for j, i, s in edges:

@@ -88,25 +88,38 @@ def robust(
     [2.25 3.   3.75]
     """
     if strange := [i for i in byzantine if not _validate.is_whole(i)]:
-        raise ValueError(f"robust(byzantine={strange}): ids are whole numbers of at least 0; name peers so.")
+        raise ValueError(
+            f"robust(byzantine={strange}): ids are whole numbers of at least 0, and the values shown are not. List the "
+            "Byzantine peers by their numbers, such as byzantine=[0, 3]."
+        )
     ids = [int(i) for i in byzantine]
     if len(set(ids)) < len(ids):
-        raise ValueError(f"robust(byzantine={byzantine!r}): a peer is named twice; name each once.")
+        raise ValueError(f"robust(byzantine={byzantine!r}): a peer is named twice. List each Byzantine peer only once.")
     if bool(ids) != (attack is not None):
-        raise ValueError(f"robust(byzantine={byzantine!r}, attack={attack!r}): one needs the other; give both.")
+        raise ValueError(
+            f"robust(byzantine={byzantine!r}, attack={attack!r}): Byzantine peers need an attack, and an attack needs "
+            "Byzantine peers. Either give both byzantine= and attack=, or give neither."
+        )
 
     def mixing_fn(topology: graph.Topology) -> mix.Mixer:
         n = graph.peers(topology)
         graph.check_rows("robust", topology)
         if ids and max(ids) >= n:
-            raise ValueError(f"robust(byzantine={byzantine!r}): peers 0 to {n - 1} are there; name some of them.")
+            raise ValueError(
+                f"robust(byzantine={byzantine!r}): the topology has only the peers 0 to {n - 1}. List only ids in that "
+                "range."
+            )
         mixer = mixing(topology)
         is_byzantine = np.isin(np.arange(n), ids)
         replaced = is_byzantine[topology.source] & ~is_byzantine  # [P, S, n], messages that the attack replaces
 
         def combine(own: Tree, sent: Tree, weights: mix.Weights, key: jax.Array) -> Tree:
             if sent is not own:
-                raise ValueError("robust: this method mixes changes, and rules are for models; take another method.")
+                raise ValueError(
+                    "robust: this method mixes changes of models (as choco does), but robust aggregation rules need "
+                    "whole models. Remove robust(...) from mixing=, or use a method that averages models, such as "
+                    "dpsgd."
+                )
             slots = topology.source.shape[1]
             if not slots:
                 return own
@@ -125,7 +138,10 @@ def robust(
 
 
 def _no_single_messages(sent: Tree, slot: int, round: jax.Array) -> Tree:
-    raise ValueError("robust: this method reads messages one by one, which leaves none to the rule; take another.")
+    raise ValueError(
+        "robust: this method reads its neighbours' messages one by one (as relay does), which bypasses the robust "
+        "aggregation rule. Remove robust(...) from mixing=, or use a method that averages models, such as dpsgd."
+    )
 
 
 @_origins.recorded
@@ -139,7 +155,14 @@ def clipped(radius: float) -> Rule:
       * A peer's weights move by no more than the radius times the total weight of its messages, whatever they contain.
       * For them an infinite radius is plain gossip, and with a radius of 0 peers do not communicate.
     """
-    _validate.within("clipped", "radius", radius, 0, np.inf, "a good start is the distance of honest models")
+    _validate.within(
+        "clipped",
+        "radius",
+        radius,
+        0,
+        np.inf,
+        "a good start is the typical distance between the models of honest peers",
+    )
     return _clipping(lambda received, distance, sound: radius)
 
 
@@ -156,7 +179,7 @@ def clipped_adaptive(byzantine_weight: float) -> Rule:
     `byzantine_weight` is delta_max, in (0, 1]: the largest total weight of Byzantine messages at any peer.
     """
     tiny = float(np.finfo(np.float32).tiny)
-    cure = "it is the total weight of Byzantine messages at one peer"
+    cure = "give the largest total mixing weight that any peer gives to its Byzantine neighbours"
     _validate.within("clipped_adaptive", "byzantine_weight", byzantine_weight, tiny, 1, cure)
 
     def radius(received: Received, distance: jax.Array, sound: jax.Array) -> jax.Array:
@@ -185,8 +208,9 @@ def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
     aggregator = optax.with_extra_args_support(aggregator)
     if jax.tree.leaves(aggregator.init(jnp.zeros(()))):
         raise ValueError(
-            "from_aggregator(aggregator): it has state between rounds, which a rule has not; take clipped(radius) "
-            "for centred clipping, or foolsgold(history=False)."
+            "from_aggregator(aggregator): it has state between rounds, which an aggregation rule for gossip cannot "
+            "keep. Use a stateless aggregator such as median() or foolsgold(history=False), or use the rule "
+            "clipped(radius) for centred clipping."
         )
 
     def rule(received: Received, key: jax.Array) -> Tree:
@@ -248,7 +272,7 @@ def dissensus(epsilon: float) -> Attack:
 
     The authors' experiments take an epsilon of 1.5.
     """
-    _validate.positive("dissensus", "epsilon", epsilon, "1.5 pushes peers apart")
+    _validate.positive("dissensus", "epsilon", epsilon, "for example, 1.5 is strong enough to push honest peers apart")
 
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
         del key
@@ -271,7 +295,12 @@ def gaussian(scale: float) -> Attack:
 
     `scale` is its standard deviation.
     """
-    _validate.positive("gaussian", "scale", scale, "several times the norm of a number in the model")
+    _validate.positive(
+        "gaussian",
+        "scale",
+        scale,
+        "give the standard deviation of the noise, such as several times the size of a typical parameter",
+    )
 
     def attack(received: Received, byzantine: jax.Array, key: jax.Array) -> Tree:
         keys = optax.tree.split_key_like(key, received.heard)

@@ -110,7 +110,8 @@ def check_elementwise(
     program, given = _traced(optimizer, [params])
     if jax.eval_shape(lambda given: on_parts(program, given), given) is None:
         raise ValueError(
-            f"{where}({name}=...): looks at more than single numbers, and sees a part of the model; {cure}."
+            f"{where}({name}=...): this optimizer is not elementwise (for example, it uses a norm), but each device "
+            f"updates only its own shard of the model. {cure}."
         )
 
 

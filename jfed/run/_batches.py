@@ -15,7 +15,10 @@ def reader(rows: Callable[[int, jax.Array], jax.Array], source: Source) -> Calla
     """Makes `t -> leaves [B, ...]` of the examples `rows(number of all, t)`, which count through all clients."""
     ends = np.cumsum(source.size, dtype=np.int64)
     if ends[-1] > MOST_ROWS:
-        raise ValueError(f"stream(source of {ends[-1]} examples): batches count to {MOST_ROWS}; make longer examples.")
+        raise ValueError(
+            f"stream(source of {ends[-1]} examples): batches can be drawn from at most {MOST_ROWS} examples, the limit "
+            "of int32. Use fewer examples, for instance by cutting a corpus into longer sequences."
+        )
     draw = jax.jit(functools.partial(rows, int(ends[-1])))
     (size,) = jax.eval_shape(draw, np.int32(0)).shape
 

@@ -67,8 +67,9 @@ def _reader(name: str, noted: set[tuple[str, int]]) -> Callable:
         if line not in noted and name != "__format__":
             noted.add(line)
             messages.note(
-                f"{Path(line[0]).name}:{line[1]} needs the value of an array. It gets that in the steps that are "
-                "shown, and zeros elsewhere; without debug, it is refused."
+                f"{Path(line[0]).name}:{line[1]} needs the value of an array, which a compiled run cannot provide. "
+                "While debugging, this line gets real values in the steps that are shown and zeros in the others. "
+                "Remove it before a normal run, where it raises an error."
             )
         value = tracer.to_concrete_value()
         return getattr(np.zeros(tracer.shape, tracer.dtype) if value is None else np.asarray(value), name)(

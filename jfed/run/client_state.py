@@ -100,9 +100,15 @@ def parsed(where: str, client_state: Any) -> tuple[str, Path | None]:
     """Checks the value of `client_state`, and returns one of `PLACES` and the folder that it names."""
     place, _, folder = str(client_state).partition(":")
     if place not in PLACES or (folder and place not in ("disk", "auto")):
-        raise ValueError(f"{where}(client_state={client_state!r}): choose {', '.join(PLACES)}, or disk:FOLDER.")
+        raise ValueError(
+            f"{where}(client_state={client_state!r}): this is not a place where client states can be stored. Use one "
+            f"of {', '.join(PLACES)}, or disk:FOLDER with the path of a folder."
+        )
     if place in ("host", "disk") and _processes.count() > 1:
-        raise ValueError(f"{where}(client_state={place!r}): it serves one process; with several take 'sharded'.")
+        raise ValueError(
+            f"{where}(client_state={place!r}): this placement works only in a single process. With several processes, "
+            "use client_state='sharded'."
+        )
     return place, _files.located(folder) if folder else None
 
 
@@ -130,7 +136,10 @@ def fitting(state: Tree, home: Mesh | None = None) -> str:
 
 @functools.cache
 def _say(place: str, needed: int) -> None:
-    messages.note(f"client_state={place!r}, since the states of all clients take {needed / 1000000000.0:.3g} GB")
+    messages.note(
+        f"jfed has chosen client_state={place!r}, since the states of all clients take {needed / 1000000000.0:.3g} GB, "
+        "too much for one device"
+    )
 
 
 def on_device(algorithm: Algorithm, sampler: Sampler, population: Population, state: Tree) -> tuple[Callable, tuple]:
@@ -236,9 +245,10 @@ def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
     if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
         messages.warn(
             messages.SlowOrLarge,
-            f"init(client_state='sharded'): no axis of an array {list(shape)} is a multiple of the {devices.size} "
-            "devices, so each holds all of it",
-            "Use such a number of clients, or client_state='host'",
+            f"init(client_state='sharded'): an array of client states with shape {list(shape)} cannot be sharded, "
+            f"since none of its dimensions is a multiple of the {devices.size} devices, so every device stores a full "
+            "copy",
+            f"Use a number of clients that is a multiple of {devices.size}, or client_state='host'",
         )
     spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, devices.axis_names)
     return _repeating(shape, NamedSharding(devices, spec))(mesh.onto(rows, devices))

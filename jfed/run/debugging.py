@@ -79,15 +79,21 @@ def debug(
     """
     from jfed.run import _quiet  # imported here, since it loads the debugger
 
-    _validate.whole_number("debug", "clients", clients, "0 only looks for a NaN")
-    _validate.whole_number("debug", "steps", steps, "2 shows the first ones")
+    _validate.whole_number(
+        "debug", "clients", clients, "use 0 to show no client step by step and only search for the first NaN"
+    )
+    _validate.whole_number("debug", "steps", steps, "give the number of local steps to show for each client, such as 2")
     _validate.parts("debug", algorithm=algorithm, sampler=sampler, population=population, key=key)
     run = _Run(algorithm, sampler, population, key)
     with _quiet.traces():
         run.uncompiled(state, start, functools.partial(_show, start, clients, steps))
     with _quiet.traces(always=True), _terminal.progress(rounds, "looking for a NaN", start=start) as advance:
         found = run.first_nan(state, start, rounds, advance)
-    messages.note(f"All is finite until round {rounds}." if found is None else f"{found[0].upper()}{found[1:]}.")
+    messages.note(
+        f"All is finite until round {rounds}: no NaN or infinity was found."
+        if found is None
+        else f"{found[0].upper()}{found[1:]}."
+    )
     return found
 
 
@@ -164,12 +170,15 @@ class _Run:
         found: list[tuple[str, _nan.Origin | None]] = []
         self.uncompiled(states[-1], t, lambda *given: found.extend(() if found else _first_dropped(*given)))
         if not found:
-            return f"the first client is dropped in round {t + 1}"
+            return (
+                f"a client is first dropped in round {t + 1}, but no client is dropped when that round is repeated "
+                "step by step, so the cause is unknown"
+            )
         when, origin = found[0]
         if origin == "got" and len(states) > 1 and not self._in_python:
             return self._at_server(states[0], t - 1, lambda state: state)
         if origin is None:
-            return f"the first client is dropped in round {t + 1}: {when}, its weight or its id is not valid"
+            return f"a client is first dropped in round {t + 1} ({when}), because its weight or its id is not valid"
         place = f"comes from {_INPUTS[origin]}" if isinstance(origin, str) else f"arises {_nan.place_of(origin)}"
         return f"the first NaN or infinity is in round {t + 1}, {when}; it {place}"
 
@@ -179,14 +188,17 @@ class _Run:
         if self._in_python:
             with _lines_of_numpy() as lines:
                 round_of(state)
-            return f"{first}; it arises in its round in Python{', probably at ' + lines[0] if lines else ''}"
+            return (
+                f"{first}; it arises in the method's round function in "
+                f"Python{', probably at ' + lines[0] if lines else ''}"
+            )
         results = iter(self.uncompiled(state, t, lambda *_: None))
         with _stepping.replacing(lambda own: lambda *given: next(results, None) or own(*given)):
             origin = _nan.origin_in(lambda state: part(round_of(state)), state=state)
         if origin is None:
             return f"{first}; it comes from a constant that is not finite"
         if isinstance(origin, str):
-            return f"the state is not finite before round {t + 1}"
+            return f"the state already contains a NaN or infinity before round {t + 1}"
         return f"{first}; it arises {_nan.place_of(origin)}"
 
 

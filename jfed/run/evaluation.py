@@ -189,8 +189,9 @@ def evaluate_peers(
 
     if not isinstance(state, gossip.PeersState | gossip.PairsState):
         raise ValueError(
-            f"evaluate_peers(state of {type(state).__name__}): peers are those of jfed.gossip; use run.evaluate, or "
-            "run.evaluate_clients with personal=."
+            f"evaluate_peers(state of {type(state).__name__}): this function evaluates only the peers of a jfed.gossip "
+            "method, and this state has none. Use run.evaluate for a global model, or run.evaluate_clients with "
+            "personal= for personal models."
         )
     _validate.at_least_one("evaluate_peers", "batch_size", batch_size, "a good start is 256")
     n, size = (jax.tree.leaves(rows)[0].shape[0] for rows in (state.params, examples))
@@ -247,8 +248,8 @@ def evaluate_adapted(
     n = train.size.shape[0]
     if test.size.shape[0] != n:
         raise ValueError(
-            f"evaluate_adapted(train of {n} clients, test of {test.size.shape[0]}): they must be the same clients, in "
-            "the same order."
+            f"evaluate_adapted(train of {n} clients, test of {test.size.shape[0]}): train and test have different "
+            "numbers of clients. Give two populations with the same clients in the same order."
         )
     batch_size = _linked.at_once(test.examples, batch_size)
     metrics_for = _personal.by_model(lambda x: as_now("evaluate_adapted", metrics, x, test.examples, batch_size))
@@ -318,16 +319,23 @@ def as_now(where: str, metrics: Metrics | Traced, params: Tree, examples: Tree, 
         return metrics
     _validate.parts(where, metrics=metrics, params=params)
     if isinstance(examples, Population):
-        raise ValueError(f"{where}(examples=Population): pass population.examples, or use evaluate_clients.")
+        raise ValueError(
+            f"{where}(examples=Population): it needs arrays of examples, not a Population. Pass population.examples, "
+            "or use run.evaluate_clients for a result per client."
+        )
     lengths = {jnp.shape(leaf)[:1] for leaf in jax.tree.leaves(examples)}
     if len(lengths) != 1 or () in lengths:
         raise ValueError(
-            f"{where}(examples): leaves must be arrays [E, ...] of one length; they have {lengths or 'none'}."
+            f"{where}(examples): all arrays of the examples must have the same first dimension, but their first "
+            f"dimensions are {lengths or 'missing'}. Give every array one row per example."
         )
     if lengths == {(0,)}:
-        raise ValueError(f"{where}(examples of length 0): there is nothing to evaluate on.")
+        raise ValueError(f"{where}(examples of length 0): there is nothing to evaluate on. Give at least one example.")
     if hasattr(params, "_fields") and {"params", "round"} <= set(params._fields):
-        raise ValueError(f"{where}(params={type(params).__name__}): it is a state; pass method.params(state).")
+        raise ValueError(
+            f"{where}(params={type(params).__name__}): this is the whole state of a method, not the model's "
+            "parameters. To get the parameters, pass method.params(state)."
+        )
 
     def with_real(params: Tree, batch: Tree, real: jax.Array) -> dict[str, Any]:
         with _validate.leaf_names(where, "metrics", batch):
@@ -357,31 +365,38 @@ def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
     if not _validate.takes(metrics.function, "real") and influence_each_other(metrics.function, *metrics.shapes):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(metrics): examples of a batch influence each other, so that the result depends on batch_size",
-            "Compute each example by itself, or take `real`, [B] bool, and exclude rows that are False",
+            f"{where}(metrics): in these metrics the examples of a batch influence each other, so the result depends "
+            "on batch_size and on the padding of the last batch",
+            "Compute each example independently, or give the metrics function an argument `real` (one bool per row) "
+            "and exclude the padding rows, where it is False",
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 
 
 def _check_pairs(where: str, values: Any, batch_size: int) -> None:
     """Raises a `ValueError` unless `values` are pairs of [B, ...] or single numbers, by name."""
-    cure = "return {name: (total, count)}, a number of each for every example, as models.metrics(model) does."
+    cure = (
+        "The metrics function must return {name: (total, count)} with a total and a count for every example, as "
+        "models.metrics(model) does."
+    )
     if not isinstance(values, dict):
-        raise ValueError(f"{where}(metrics): they return a {type(values).__name__}; {cure}")
+        raise ValueError(f"{where}(metrics): the metrics return a {type(values).__name__}, not a dict. {cure}")
     for name, pair in values.items():
         if not isinstance(pair, tuple | list) or len(pair) != 2:
-            raise ValueError(f"{where}(metrics): the metric {name!r} is not a pair; {cure}")
+            raise ValueError(f"{where}(metrics): the metric {name!r} is not a pair. {cure}")
         for what, x in zip(("total", "count"), pair, strict=True):
             if x.size != 1 and x.shape[0] != batch_size:
                 raise ValueError(
                     f"{where}(metrics): the {what} of the metric {name!r} has shape {list(x.shape)} for a batch of "
-                    f"{batch_size} examples; it must be [{batch_size}] or [{batch_size}, ...], examples first."
+                    f"{batch_size} examples. Return one entry per example, with shape [{batch_size}] or [{batch_size}, "
+                    "...]."
                 )
         total, count = pair
         if total.size != 1 != count.size and total.shape != count.shape:
             raise ValueError(
-                f"{where}(metrics): the metric {name!r} has totals {list(total.shape)} and counts {list(count.shape)}; "
-                "give both one shape, and each entry of a matrix a metric of its own."
+                f"{where}(metrics): the metric {name!r} has totals of shape {list(total.shape)} but counts of shape "
+                f"{list(count.shape)}. Give totals and counts the same shape. To report a matrix, make each of its "
+                "entries a separate metric."
             )
 
 

@@ -37,7 +37,7 @@ def linear_probe(
     >>> linear_probe(lambda x: x, blobs, blobs, num_classes=2)
     1.0
     """
-    _validate.at_least_one("linear_probe", "num_classes", num_classes, "it is the number of labels")
+    _validate.at_least_one("linear_probe", "num_classes", num_classes, "give the number of classes in your data")
     _validate.at_least_zero("linear_probe", "penalty", penalty, "1e-3 is usual")
     (codes, y), (others, truth) = (_labelled(encode, part, num_classes) for part in (examples, unseen))
     mean, spread = jnp.mean(codes, 0, keepdims=True), jnp.std(codes, 0, keepdims=True)

@@ -84,16 +84,22 @@ def scan_rounds(
       `(state, log)`. The log has each metric of the algorithm's rounds, with a leading axis [T]. If `metrics` is
       given, it has their means under `"evaluation"`, leaves [T / every].
     """
-    _validate.at_least_one("scan_rounds", "rounds", rounds, "a run without rounds is its own state")
+    _validate.at_least_one("scan_rounds", "rounds", rounds, "give the number of rounds to run")
     every = rounds if every is None else every
-    _validate.at_least_one("scan_rounds", "every", every, "leave it out to evaluate and report at the end")
+    _validate.at_least_one("scan_rounds", "every", every, "leave it out to evaluate and report only at the end")
     if rounds % every:
-        raise ValueError(f"scan_rounds(rounds={rounds}, every={every}): every must divide rounds; choose another.")
+        raise ValueError(
+            f"scan_rounds(rounds={rounds}, every={every}): every must divide rounds, so that all intervals between "
+            f"evaluations are equally long. Use a divisor of {rounds} for every."
+        )
     _validate.parts("scan_rounds", algorithm=algorithm, sampler=sampler, key=key)
     name = "evaluation" if judge is None else "judged"
     metrics = _validate.one_of("scan_rounds", metrics=metrics, judge=judge)
     if metrics is not None and not jax.tree.leaves(examples):
-        raise ValueError("scan_rounds(examples=()): there is nothing to evaluate on; give examples.")
+        raise ValueError(
+            "scan_rounds(examples=()): metrics were given, but there is nothing to evaluate on. Give the test examples "
+            "as examples=, or leave out the metrics."
+        )
     if metrics is not None:
         metrics = as_now("scan_rounds", metrics, jax.eval_shape(algorithm.params, _offload.as_shapes(state)), examples)
     program, first = _program(state, donate), transfers.counter(start)
@@ -145,8 +151,9 @@ def _check_shapes(before: Tree, after: Tree) -> None:
     for path, x in tree.by_path(before).items():
         if shapes.get(path, jnp.shape(x)) != jnp.shape(x):
             raise ValueError(
-                f"round(state): it changes the shape of {path!r} from {jnp.shape(x)} to {shapes[path]}. Let that part "
-                "return a state like the one that it gets, or call the round in a loop of your own."
+                f"round(state): the round changes the shape of {path!r} in the state from {jnp.shape(x)} to "
+                f"{shapes[path]}, but a compiled loop needs fixed shapes. Make that entry keep its shape, or call the "
+                "round in your own Python loop."
             )
 
 
@@ -278,11 +285,14 @@ def check_key(where: str, key: jax.Array) -> None:
 
 def check_run(where: str, key: jax.Array, rounds: int, start: int, every: int) -> int:
     """Checks the arguments of a run that yields `Moment`s, and returns `start` as a number."""
-    _validate.at_least_one(where, "rounds", rounds, "it is the length of the whole run")
-    _validate.at_least_one(where, "every", every, "1 yields after each round")
+    _validate.at_least_one(where, "rounds", rounds, "give the total number of rounds of the run")
+    _validate.at_least_one(where, "every", every, "use 1 to get a result after each round")
     check_key(where, key)
     if not 0 <= int(start) <= rounds:
-        raise ValueError(f"{where}(start={start}): start must lie in [0, {rounds}], the rounds of the whole run.")
+        raise ValueError(
+            f"{where}(start={start}): start must lie in [0, {rounds}], since rounds={rounds} is the length of the "
+            "whole run. Set start to the number of rounds already completed, or raise rounds."
+        )
     return int(start)
 
 

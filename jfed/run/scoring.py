@@ -44,7 +44,10 @@ def score(metrics: Any, model: Any, params: Tree, examples: Tree, *, batch_size:
     0.875 0.8
     """
     if isinstance(examples, Population):
-        raise ValueError("score(examples=Population): pass population.examples, or use score_clients.")
+        raise ValueError(
+            "score(examples=Population): it needs arrays of examples, not a Population. Pass population.examples, or "
+            "use run.score_clients for a result per client."
+        )
     sizes: Any = np.array([[0], [len(_labels_of(examples))]], np.int32)
     return score_clients(metrics, model, params, Population(examples, *sizes), batch_size=batch_size, pooled=True)
 
@@ -88,7 +91,11 @@ def score_clients(
     if _validate.is_concrete((kept, population.size)):
         return on_host(kept, population.size)
     like = dict.fromkeys(named, jax.ShapeDtypeStruct(() if pooled else population.size.shape, jnp.result_type(float)))
-    kept = _tangents.refused(kept, "score: the host computes these metrics; differentiate run.evaluate.")
+    kept = _tangents.refused(
+        kept,
+        "score: the host computes these metrics outside of JAX, so they cannot be differentiated. Use run.evaluate for "
+        "metrics that you want to differentiate.",
+    )
     return jax.pure_callback(on_host, like, kept, population.size, vmap_method="sequential")
 
 
@@ -107,7 +114,7 @@ def adapted(work: ClientWork) -> Callable[[tuple[Tree, Population, jax.Array], j
 
 def _labels_of(examples: Tree) -> Any:
     if not isinstance(examples, Mapping) or "y" not in examples:
-        raise ValueError("score(examples): they have no labels. Give a dict with the labels under 'y'.")
+        raise ValueError("score(examples): the examples have no labels. Give a dict with the labels under 'y'.")
     return examples["y"]
 
 
@@ -128,7 +135,9 @@ def _predicted(
     def kept_of(params: Tree, batch: Tree) -> dict[str, jax.Array]:
         outputs, y = outputs_of(params, batch), batch["y"]
         if not hasattr(outputs, "shape"):
-            raise ValueError(f"score(model): it returns a {type(outputs).__name__}. Let it return one array of logits.")
+            raise ValueError(
+                f"score(model): the model returns a {type(outputs).__name__}. Let it return one array of logits."
+            )
         shapes.append(outputs.shape[1:])
         if keeps_outputs:
             return {"y": y, "outputs": tree.wide(outputs)}
@@ -175,7 +184,11 @@ def _collect(
 def _scored(named: Mapping[str, Metric], shape: tuple[int, ...], pooled: bool, kept: Tree, sizes: Any) -> dict:
     kept, ends = jax.tree.map(np.asarray, kept), np.cumsum(np.asarray(sizes))
     if ends[-1] > len(kept["y"]):
-        raise ValueError("score_clients(population): clients share rows. Close over the population, or leave out jit.")
+        raise ValueError(
+            "score_clients(population): the clients of this population share rows, which is not supported when the "
+            "population is an argument of a jitted function. Let that function close over the population, or call "
+            "score_clients outside of jit."
+        )
     everyone = Predictions(**{name: x[: ends[-1]] for name, x in kept.items()}, shape=shape)
     if pooled:
         return {name: np.float64(metric.of_predictions(everyone)) for name, metric in named.items()}
@@ -193,6 +206,7 @@ def _scored(named: Mapping[str, Metric], shape: tuple[int, ...], pooled: bool, k
 def _check_memory(nbytes: int) -> None:
     if 8 * nbytes > _machine.host_memory():  # the host makes several copies in float64
         raise ValueError(
-            f"score: the predictions take {nbytes / 1e9:.1f} GB, and the limit is an eighth of the memory. Score fewer "
-            "examples, or choose a metric that reads only the predicted classes, such as f1 or dice."
+            f"score: the predictions would take {nbytes / 1e9:.1f} GB, more than the limit of an eighth of this "
+            "machine's RAM. Score fewer examples, or choose a metric that needs only the predicted classes, such as f1 "
+            "or dice."
         )

@@ -99,13 +99,17 @@ def stream(
     start = check_run("stream", key, rounds, start, every)
     if not isinstance(source, Source):
         raise ValueError(
-            f"stream(source={type(source).__name__}): must be a Source; make one with data.on_host, "
-            "data.memory_mapped or data.from_loader, or use run.iterate for a Population on the device."
+            f"stream(source={type(source).__name__}): source must be a Source, whose examples stay on the host. Make "
+            "one with data.on_host, data.memory_mapped or data.from_loader, or use run.iterate for a Population on the "
+            "device."
         )
     state = unshared(state, key) if donate else state
     if rows := _marks.of(sampler).rows:
         if capacity is not None:
-            raise ValueError(f"stream(capacity={capacity}): batches have a fixed size; leave it out.")
+            raise ValueError(
+                f"stream(capacity={capacity}): capacity has no effect with this sampler, whose batches have a fixed "
+                "size. Leave out capacity=."
+            )
         batch_of = _batch_maker(rows, source, rounds)
         return _moments(algorithm, batch_of, state, key, start, every, mesh, donate)
     devices = 1 if mesh is None else devices_along("stream", mesh, axis)
@@ -121,8 +125,8 @@ def stream(
         cohort_size = jax.eval_shape(draw, np.int32(0)).ids.shape[0]
     except (IndexError, AttributeError, TypeError) as error:
         raise ValueError(
-            f"stream(sampler): it fails without the examples, which are on the host ({error}); take a sampler of "
-            "jfed.sampling, or parallel.batches."
+            f"stream(sampler): the sampler fails without the examples ({error}), and stream keeps these on the host, "
+            "where a sampler cannot read them. Use a sampler of jfed.sampling, or parallel.batches."
         ) from error
     if (most := _marks.of(sampler).most_rows) and mesh is None and capacity is None:
         moments = _moments(algorithm, _window_maker(draw, source, most, rounds), state, key, start, every, None, donate)
@@ -133,8 +137,8 @@ def stream(
     _validate.at_least_one("stream", "capacity", capacity, f"{enough} is enough for any cohort")
     if capacity * devices > _MOST_ROWS:
         raise ValueError(
-            f"stream(capacity={capacity}): {devices} buffers of that many rows are more than int32 can count; "
-            "lower capacity, or draw smaller cohorts."
+            f"stream(capacity={capacity}): {devices} buffers of that many rows are more than int32 can count (2^31 - 1 "
+            "rows in all). Lower capacity, or sample fewer clients per round."
         )
 
     def make(t: int) -> Cohort | None:
@@ -150,8 +154,9 @@ def stream(
         needed = max(int(source.size[ids].sum(dtype=np.int64)) for ids in owners)
         if needed > capacity:
             raise ValueError(
-                f"stream(capacity={capacity}): the cohort of round {t} needs {needed} rows on one device; raise "
-                f"capacity to that, or leave it out for {enough}, enough for any cohort."
+                f"stream(capacity={capacity}): the cohort of round {t} needs {needed} rows on one device, more than "
+                f"capacity. Raise capacity to at least {needed}, or leave it out to use {enough}, which is enough for "
+                "any cohort."
             )
 
         def block_of(d: int) -> list[np.ndarray]:
@@ -211,11 +216,16 @@ def stream_clients(
     3 [1]
     """
     _validate.at_least_one("stream_clients", "cohort_size", cohort_size, "a good start is 10")
-    _validate.at_least_one("stream_clients", "capacity", capacity, "cohort_size times the largest client is enough")
-    _validate.at_least_one("stream_clients", "every", every, "1 yields after each round")
+    _validate.at_least_one(
+        "stream_clients", "capacity", capacity, "use cohort_size times the number of examples of the largest client"
+    )
+    _validate.at_least_one("stream_clients", "every", every, "use 1 to get a result after each round")
     check_key("stream_clients", key)
     if start < 0:
-        raise ValueError(f"stream_clients(start={start}): start must be at least 0, the rounds run before.")
+        raise ValueError(
+            f"stream_clients(start={start}): start must be at least 0. Give the number of rounds already completed, or "
+            "0 for a new run."
+        )
     clients, host, row = iter(clients), _machine.cpu(), None
 
     def make(t: int) -> Cohort | None:
@@ -231,8 +241,8 @@ def stream_clients(
         size[: len(taken)] = [leaves[0].shape[0] for _, leaves in taken]
         if (needed := int(size.sum(dtype=np.int64))) > capacity:
             raise ValueError(
-                f"stream_clients(capacity={capacity}): the cohort of round {t} has {needed} rows; "
-                "raise capacity to that, or make cohorts smaller."
+                f"stream_clients(capacity={capacity}): the cohort of round {t} has {needed} rows, more than capacity. "
+                f"Raise capacity to at least {needed}, or lower cohort_size."
             )
         cohort = jax.tree.map(np.asarray, _look_up(steps, *jax.device_put((np.cumsum(size) - size, size), host)))
         real = np.arange(cohort_size) < len(taken)
@@ -386,8 +396,9 @@ def _block(where: str, row: Tree, capacity: int, clients: Iterable[tuple[str, li
             np.copyto(here, part, casting="same_kind")
             if leaf.dtype != part.dtype and leaf.dtype.kind in "iu" and not np.array_equal(here, part):
                 raise ValueError(
-                    f"{where}({name}): it holds {part.dtype} values beyond {leaf.dtype}; renumber them, or set "
-                    "jax_enable_x64."
+                    f"{where}({name}): its examples contain {part.dtype} values beyond {leaf.dtype}, the dtype that "
+                    "JAX uses on the device. Map the values to smaller integers, or enable 64-bit types with "
+                    "jax.config.update('jax_enable_x64', True)."
                 )
         first += len(rows[0])
     return leaves

@@ -83,8 +83,9 @@ def decode(data: bytes, like: Tree) -> Tree:
     body = bytes(data[4:])
     if zlib.crc32(body, _fingerprint(like)).to_bytes(4, "little") != data[:4]:
         raise ValueError(
-            f"decode(data of {len(data)} bytes): the checksum is wrong; the data are damaged or cut short, or `like` "
-            "is no message of the compressor and model that they come from."
+            f"decode(data of {len(data)} bytes): the checksum is wrong, so the data are damaged or truncated, or "
+            "`like` does not match them. Pass all bytes that encode returned, and as `like` a message of the same "
+            "compressor and model."
         )
     return _format.through(like, _format.reader(io.BytesIO(body)))
 

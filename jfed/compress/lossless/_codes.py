@@ -34,7 +34,10 @@ def golomb(positions: Any, d: int) -> bytes:
     positions = np.asarray(positions, np.int64)
     gaps = np.diff(positions, prepend=-1) - 1
     if positions.size and (gaps.min() < 0 or positions[-1] >= d):
-        raise ValueError(f"golomb(positions, d={d}): positions must ascend within [0, {d}); sort them.")
+        raise ValueError(
+            f"golomb(positions, d={d}): positions must be strictly increasing and lie in [0, {d}). Sort them, remove "
+            "duplicates, and give a d above the largest position."
+        )
     b = int(golomb_parameter(positions.size / max(d, 1)))
     ends = np.cumsum((gaps >> b) + 1)
     unary = np.zeros(ends[-1] if ends.size else 0, np.uint8)
@@ -189,12 +192,18 @@ def _log2(values: np.ndarray) -> np.ndarray:
 def _positive(where: str, values: Any) -> np.ndarray:
     values = np.asarray(values, np.int64).reshape(-1)
     if values.size and (values.min() < 1 or values.max() >= 2**32):
-        raise ValueError(f"{where}(values): they must lie in [1, 2^32); add 1 if there are zeros.")
+        raise ValueError(
+            f"{where}(values): this code can only encode values from 1 to 2^32 - 1. Shift the values into that range "
+            "(add 1 if there are zeros)."
+        )
     return values
 
 
 def _short(where: str, data: bytes | memoryview) -> ValueError:
-    return ValueError(f"{where}(data of {len(data)} bytes): they end too soon; pass all that was encoded.")
+    return ValueError(
+        f"{where}(data of {len(data)} bytes): the data end before all values are decoded. Pass all the bytes that the "
+        "encoder returned, and the same number of values."
+    )
 
 
 _PER_STATE = 600  # bytes written for each state of the entropy coder, whose overhead is 3 bytes
@@ -311,7 +320,10 @@ def _read_entropy(stream: io.BytesIO, count: int, width: int) -> np.ndarray:
     frequency = table - 1
     symbol = np.repeat(np.arange(2**width, dtype=np.uint8), frequency)
     if symbol.size != 2**_SCALE:
-        raise ValueError("decode(data): frequencies do not add up; the data are damaged, send them again.")
+        raise ValueError(
+            "decode(data): the data are damaged, since the frequency table of their entropy code is invalid. Encode "
+            "and send the message again."
+        )
     f = frequency[symbol].astype(np.uint64)
     place = (np.arange(2**_SCALE) - (np.cumsum(frequency) - frequency)[symbol]).astype(np.uint64)
     rows = np.empty((-(-count // lanes), lanes), np.uint8)

@@ -110,7 +110,10 @@ def on_mesh(mesh: Mesh, *, axis: str = "peers") -> Mixing:
     def mixing(topology: Topology) -> Mixer:
         n = peers(topology)
         if n % m:
-            raise ValueError(f"on_mesh(mesh of {m} devices): {n} peers are no multiple of it; take {-(-n // m) * m}.")
+            raise ValueError(
+                f"on_mesh(mesh of {m} devices): {n} peers cannot be split evenly over {m} devices. Use a multiple of "
+                f"{m} peers, such as {-(-n // m) * m}."
+            )
         rounds = [blocks_of(source, m) for source in topology.source]
         split, alike = PartitionSpec(axis), PartitionSpec()
 

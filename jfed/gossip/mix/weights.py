@@ -109,7 +109,10 @@ def weights_of(
     n, t = peers(topology), round % period(topology)
     for name, flags in (("arrives", arrives), ("links", links)):
         if flags is not None and flags.shape != (n, n):
-            raise ValueError(f"weights_of({name} of shape {flags.shape}): there are {n} peers; give [{n}, {n}].")
+            raise ValueError(
+                f"weights_of({name} of shape {flags.shape}): {name} needs one entry for each pair of the {n} peers. "
+                f"Give an array of shape [{n}, {n}]."
+            )
     own = jnp.asarray(topology.own, float)[t]
     heard = jnp.asarray(topology.weight, float)[t]
     source = senders(topology, round)

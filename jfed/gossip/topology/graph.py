@@ -88,7 +88,10 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
     `matrix` is [n, n] or [P, n, n]; rows or columns must add up to 1, within 1e-6. For large graphs with few edges,
     give a sparse array of scipy, or a list of P.
     """
-    cure = "Its zeros say which edges exist, so give these apart: from_graph(heard, weights=lambda heard: matrix)"
+    cure = (
+        "To trace the weights, give the edges separately as a fixed adjacency matrix, as in from_graph(adjacency, "
+        "weights=lambda adjacency: matrix)"
+    )
     _validate.has_value("from_matrix", "matrix", matrix, cure)
     if hasattr(matrix, "tocoo"):
         rounds = [matrix]
@@ -99,18 +102,24 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
         rounds = list(w[None] if w.ndim == 2 else w) if w.ndim in (2, 3) else []
     n = rounds[0].shape[0] if rounds else 0
     if not n or any(one.shape != (n, n) for one in rounds):
-        raise ValueError(f"from_matrix(matrix of shape {np.shape(matrix)}): give [n, n], or [P, n, n] for P rounds.")
+        raise ValueError(
+            f"from_matrix(matrix of shape {np.shape(matrix)}): a mixing matrix must be square. Give an array of shape "
+            "[peers, peers], or [rounds, peers, peers] for one matrix per round."
+        )
     entries = [_entries(one) for one in rounds]
     for t, (i, j, weight) in enumerate(entries):
         bad = np.flatnonzero(~(np.isfinite(weight) & (weight >= 0)))
         if bad.size:
             raise ValueError(
                 f"from_matrix(matrix): row {i[bad[0]]}{_when(rounds, t)} gives peer {j[bad[0]]} the weight "
-                f"{weight[bad[0]]}; weights must be finite and at least 0."
+                f"{weight[bad[0]]}. Make all mixing weights finite and at least 0."
             )
     rows, columns = (np.stack([np.bincount(one[end], one[2], n) for one in entries]) for end in (0, 1))
     if (row := _wrong_sum(rows)) and _wrong_sum(columns):
-        raise ValueError(f"from_matrix(matrix): row {row} (nor do the columns); divide each row by its sum.")
+        raise ValueError(
+            f"from_matrix(matrix): either all rows or all columns of a mixing matrix must add up to 1, but row {row}, "
+            "and the columns fail too. Divide each row by its sum."
+        )
     return of_entries(name, n, entries)
 
 
@@ -163,7 +172,10 @@ def of_weights(name: str, source: np.ndarray, matrix: Any) -> Topology:
     """A topology from the slots of a graph, [S, n], with the entries of a mixing matrix [n, n] at its edges."""
     me = np.arange(source.shape[1])
     if matrix.shape != (me.size, me.size):
-        raise ValueError(f"weights(heard): it returns the shape {matrix.shape}; return [{me.size}, {me.size}].")
+        raise ValueError(
+            f"weights(heard): the function given as weights= returned the shape {matrix.shape}. Let it return a mixing "
+            f"matrix of shape [{me.size}, {me.size}]."
+        )
     return of_slots(name, matrix[me, me][None], [source], [matrix[me[None], source]])
 
 
@@ -219,8 +231,9 @@ def metropolis(heard: np.ndarray | Sequence) -> np.ndarray:
     if bad.size:
         i, j = bad[0]
         raise ValueError(
-            f"metropolis(heard): peer {i} receives from peer {j}, which does not receive from it; take an undirected "
-            "graph, or weights for a directed one, topology.uniform or topology.push."
+            f"metropolis(heard): Metropolis weights need an undirected graph, but peer {i} receives from peer {j}, "
+            "which does not receive from it. Make the graph undirected, or use weights=topology.uniform or "
+            "weights=topology.push."
         )
     degree = linked.sum(1)
     w = linked / (1 + np.maximum(degree[:, None], degree))
@@ -277,8 +290,10 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
     [[0.5 0.5]
      [0.5 0.5]]
     """
-    _validate.positive("lazy", "share", share, "0.5 makes no eigenvalue negative")
-    _validate.within("lazy", "share", share, 0, 1, "0.5 makes no eigenvalue negative")
+    _validate.positive("lazy", "share", share, "use 0.5, which makes all eigenvalues of the mixing matrix non-negative")
+    _validate.within(
+        "lazy", "share", share, 0, 1, "use 0.5, which makes all eigenvalues of the mixing matrix non-negative"
+    )
     return topology._replace(
         name=f"lazy {topology.name}", own=1 - share + share * topology.own, weight=share * topology.weight
     )
@@ -289,7 +304,8 @@ def adjacency(where: str, heard: np.ndarray | Sequence) -> np.ndarray:
     linked = np.asarray(heard)
     if linked.ndim != 2 or linked.shape[0] != linked.shape[1] or not linked.size or not np.isin(linked, (0, 1)).all():
         raise ValueError(
-            f"{where}(heard of shape {linked.shape}): give [n, n] of 0 and 1; heard[i, j] is 1 if i receives from j."
+            f"{where}(heard of shape {linked.shape}): this is not an adjacency matrix. Give a square array of 0 and 1, "
+            "in which heard[i, j] is 1 if peer i receives from peer j."
         )
     return linked.astype(bool) & ~np.eye(len(linked), dtype=bool)
 
@@ -326,8 +342,8 @@ def check(where: str, topology: Topology) -> None:
     """Raises an error if the argument is not a `Topology`, but for example a bare matrix."""
     if not isinstance(topology, Topology):
         raise ValueError(
-            f"{where}(topology of {type(topology).__name__}): give one of jfed.gossip.topology, such as ring(16), or "
-            "from_matrix(...)."
+            f"{where}(topology of {type(topology).__name__}): this is not a Topology. Make one with "
+            "jfed.gossip.topology, such as ring(16), or wrap a mixing matrix in from_matrix(matrix)."
         )
 
 
@@ -342,7 +358,9 @@ def check_rows(where: str, topology: Topology) -> None:
     if not can_be_checked(where, topology):
         return
     sums = topology.own + topology.weight.sum(1)
-    _check_sums(where, topology, "row", sums, "push_sum, which only needs columns")
+    _check_sums(
+        where, topology, "row", sums, "use the method gossip.push_sum, for which only the columns must add up to 1"
+    )
 
 
 def check_columns(where: str, topology: Topology) -> None:
@@ -352,7 +370,7 @@ def check_columns(where: str, topology: Topology) -> None:
     sums = topology.own.copy()
     for t, slots in enumerate(topology.source):
         np.add.at(sums[t], slots, topology.weight[t])
-    _check_sums(where, topology, "column", sums, "topology.push for directed graphs")
+    _check_sums(where, topology, "column", sums, "use weights=topology.push for a directed graph")
 
 
 def check_keeps(where: str, topology: Topology) -> None:
@@ -363,8 +381,9 @@ def check_keeps(where: str, topology: Topology) -> None:
     if bad.size:
         t, i = bad[0]
         raise ValueError(
-            f"{where}(topology={topology.name!r}): peer {i}{_when(topology.own, t)} gives its own model no weight; "
-            "take topology.push, or topology.lazy(topology)."
+            f"{where}(topology={topology.name!r}): peer {i}{_when(topology.own, t)} gives its own model no weight, but "
+            "this method needs a positive weight there. Build the graph with weights=topology.push, or wrap it in "
+            "topology.lazy(...)."
         )
 
 
@@ -381,8 +400,9 @@ def check_symmetric(where: str, topology: Topology) -> None:
     if bad.size:
         t, i, j = np.unravel_index(joined[bad[0]], (period(topology), n, n))
         raise ValueError(
-            f"{where}(topology={topology.name!r}): row {i}{_when(topology.own, t)} gives peer {j} {there[bad[0]]:.6g}, "
-            f"and row {j} gives peer {i} {back[bad[0]]:.6g}; take an undirected graph with topology.metropolis weights."
+            f"{where}(topology={topology.name!r}): the mixing matrix must be symmetric, but row "
+            f"{i}{_when(topology.own, t)} gives peer {j} the weight {there[bad[0]]:.6g}, and row {j} gives peer {i} "
+            f"the weight {back[bad[0]]:.6g}. Use an undirected graph with weights=topology.metropolis."
         )
 
 
@@ -391,15 +411,16 @@ def check_static(where: str, topology: Topology) -> None:
     check(where, topology)
     if period(topology) > 1:
         raise ValueError(
-            f"{where}(topology={topology.name!r}): it changes, with a period of {period(topology)} rounds, and this "
-            "method remembers messages of fixed neighbours; take one that does not change."
+            f"{where}(topology={topology.name!r}): this graph changes, with a period of {period(topology)} rounds, but "
+            f"{where} needs the same neighbours in every round. Use a static graph, such as topology.ring."
         )
 
 
 def _check_sums(where: str, topology: Topology, what: str, sums: np.ndarray, cure: str) -> None:
     if wrong := _wrong_sum(sums):
         raise ValueError(
-            f"{where}(topology={topology.name!r}): {what} {wrong}; take weights such as topology.metropolis, or {cure}."
+            f"{where}(topology={topology.name!r}): in the mixing matrix, {what} {wrong}. Use weights whose {what}s add "
+            f"up to 1, such as weights=topology.metropolis, or {cure}."
         )
 
 

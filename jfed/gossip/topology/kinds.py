@@ -26,7 +26,7 @@ from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, unifor
 Weights = Callable[[np.ndarray], np.ndarray]
 """`adjacency [n, n] bool -> W [n, n] float64`; entry [i, j] tells whether i receives from j."""
 
-_ONE_GRAPH = "Give a number, and make one graph for each value"
+_ONE_GRAPH = "Give a Python number, and build a separate graph for each value that you want to try"
 
 ATTEMPTS = 100
 """The number of graphs drawn before the search for a connected one ends in an error."""
@@ -128,7 +128,10 @@ def hypercube(n: int, *, weights: Weights = metropolis) -> Topology:
     _whole("hypercube", n=n)
     bits = int(n).bit_length() - 1
     if n != 1 << bits:
-        raise ValueError(f"hypercube(n={n}): n must be a power of 2; take {1 << bits}, or exponential({n}).")
+        raise ValueError(
+            f"hypercube(n={n}): n must be a power of 2. Use n={1 << bits}, or use exponential({n}), a similar graph "
+            "for any number of peers."
+        )
     sources = [np.arange(n) ^ (1 << bit) for bit in range(bits)]
     return _of_sources("hypercube", "hypercube", sources, weights)
 
@@ -201,7 +204,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int, weights: Weights = met
         return _pairs(n, lambda rows: rng.random((len(rows), n)) < probability)
 
     given = f"erdos_renyi(n={n}, probability={probability})"
-    pairs = _connected(given, n, seed, draw, f"take a probability above {2 * np.log(n) / n:.2g}")
+    pairs = _connected(given, n, seed, draw, f"Use a probability above {2 * np.log(n) / n:.2g}")
     return _undirected("Erdos-Renyi", n, *pairs, weights)
 
 
@@ -220,7 +223,8 @@ def random_regular(n: int, degree: int, *, seed: int, weights: Weights = metropo
     _whole("random_regular", n=n, degree=degree)
     if degree >= n or n * degree % 2:
         raise ValueError(
-            f"random_regular(n={n}, degree={degree}): degree must be below n and n degree even; change one."
+            f"random_regular(n={n}, degree={degree}): degree must be below n, and the product n * degree must be even. "
+            "Change n or degree so that both hold."
         )
     fewer = min(degree, n - 1 - degree)
 
@@ -231,7 +235,7 @@ def random_regular(n: int, degree: int, *, seed: int, weights: Weights = metropo
         return _pairs(n, lambda rows: ~np.isin(rows[:, None] * n + np.arange(n), one * n + other))
 
     given = f"random_regular(n={n}, degree={degree})"
-    pairs = _connected(given, n, seed, draw, "take a degree of at least 3")
+    pairs = _connected(given, n, seed, draw, "Use a degree of at least 3")
     return _undirected(f"random {degree}-regular", n, *pairs, weights)
 
 
@@ -249,7 +253,10 @@ def small_world(n: int, neighbours: int, rewire: float, *, seed: int, weights: W
     _validate.has_value("small_world", "rewire", rewire, _ONE_GRAPH)
     _validate.within("small_world", "rewire", rewire, 0, 1, "a good start is 0.1")
     if neighbours >= n or neighbours % 2:
-        raise ValueError(f"small_world(n={n}, neighbours={neighbours}): neighbours must be even and below n; try 4.")
+        raise ValueError(
+            f"small_world(n={n}, neighbours={neighbours}): neighbours must be even and below n. Use for example "
+            "neighbours=4 with at least 5 peers."
+        )
 
     def draw(rng: np.random.Generator) -> np.ndarray:
         steps = np.arange(1, neighbours // 2 + 1)
@@ -262,7 +269,7 @@ def small_world(n: int, neighbours: int, rewire: float, *, seed: int, weights: W
         return np.stack([here, there])
 
     given = f"small_world(n={n}, neighbours={neighbours}, rewire={rewire})"
-    pairs = _connected(given, n, seed, draw, "take more neighbours, or rewire less")
+    pairs = _connected(given, n, seed, draw, "Raise neighbours, or lower rewire")
     return _undirected("small world", n, *pairs, weights)
 
 
@@ -290,13 +297,18 @@ def geometric_positions(n: int, radius: float, *, seed: int) -> np.ndarray:
     _validate.positive("geometric", "radius", radius, "a good start is 0.3")
     given, enough = f"geometric(n={n}, radius={radius})", np.sqrt(2 * np.log(n) / (np.pi * n))
     return _connected(
-        given, n, seed, lambda rng: rng.random((n, 2)), f"try {enough:.2g}", lambda drawn: _near(drawn, radius)
+        given,
+        n,
+        seed,
+        lambda rng: rng.random((n, 2)),
+        f"Use a radius of about {enough:.2g} or more",
+        lambda drawn: _near(drawn, radius),
     )
 
 
 def _whole(where: str, **counts: int) -> None:
     for name, value in counts.items():
-        _validate.at_least_one(where, name, value, "such as 16 peers, 4 neighbours or 4 rows")
+        _validate.at_least_one(where, name, value, "give a Python integer, such as 4")
 
 
 def _of_shifts(where: str, n: int, steps: Sequence[int], weights: Weights) -> Topology:
@@ -400,4 +412,4 @@ def _connected(
         one, other = pairs_of(drawn)
         if graph.reaches_all(n, np.concatenate([one, other]), np.concatenate([other, one])):
             return drawn
-    raise ValueError(f"{given}: none of {ATTEMPTS} graphs drawn is connected; {cure}.")
+    raise ValueError(f"{given}: {ATTEMPTS} random graphs were drawn, and none of them is connected. {cure}.")

@@ -185,8 +185,9 @@ def smallest_eigenvalue(topology: Topology) -> float:
 def _check_values(where: str, topology: Topology) -> None:
     if graph.is_traced(topology):
         raise ValueError(
-            f"{where}(topology={topology.name!r}): its weights are traced, and numpy computes this measure. Apply "
-            "jax.numpy.linalg to topology.matrices(topology)."
+            f"{where}(topology={topology.name!r}): its weights are traced by jit, vmap or grad, but this function "
+            "computes with numpy and needs concrete values. Call it outside the transformation, or apply "
+            "jax.numpy.linalg to gossip.topology.matrices(topology)."
         )
 
 

@@ -95,7 +95,10 @@ def sequence(*topologies: Topology, name: str = "sequence") -> Topology:
     """
     if len({peers(one) for one in topologies}) != 1:
         sizes = ", ".join(f"{one.name} of {peers(one)}" for one in topologies)
-        raise ValueError(f"sequence({sizes}): give one or more topologies, all of equally many peers.")
+        raise ValueError(
+            f"sequence({sizes}): it needs one or more topologies with the same number of peers. Build all topologies "
+            "with the same n."
+        )
     rounds = [(source, weight) for one in topologies for source, weight in zip(one.source, one.weight, strict=True)]
     join: Any = np.concatenate if _validate.is_concrete(topologies) else jnp.concatenate
     return of_slots(name, join([one.own for one in topologies]), *zip(*rounds, strict=True))

@@ -53,17 +53,17 @@ def cuts(request: Request, chain: cutting.Chain, names: Sequence[str], layout: L
     )
     if balance.most_stages < devices * chunks:
         size = next((n for n in divisors(devices) if n <= balance.most_stages), 1)
-        fix = f"Take {another_mesh(request, 'pipe', size)}, without a schedule."
+        fix = f"Use {another_mesh(request, 'pipe', size)}, and do not give schedule=."
         if devices <= balance.most_stages:
-            fix = f"Take a schedule with at most {balance.most_stages // devices} chunks on a device."
+            fix = f"Use a schedule with at most {balance.most_stages // devices} chunks per device."
         uncut = (
-            f"; a {' or '.join(chain.uncut())} in it cannot be cut"
+            f", since a {' or '.join(chain.uncut())} in the model cannot be cut"
             if chain.uncut()
             else ", since it has too few layers"
         )
         raise ValueError(
-            f"on_mesh(mesh with an axis 'pipe' of {devices}): the model can be cut into {balance.most_stages} stages, "
-            f"not {devices * chunks}{uncut}. {fix}"
+            f"on_mesh(mesh with an axis 'pipe' of {devices}): the model can only be cut into {balance.most_stages} "
+            f"stages, not {devices * chunks}{uncut}. {fix}"
         )
     least = chunks * balance.least_memory(devices * chunks)
     memory = request.memory
@@ -71,8 +71,8 @@ def cuts(request: Request, chain: cutting.Chain, names: Sequence[str], layout: L
         memory = max(_FOR_STATE * _machine.device_memory(), least) if _machine.on_accelerator() else math.inf
     if memory < least:
         raise ValueError(
-            f"on_mesh(memory={memory:g}): parameters, gradients and the optimizer's state take {math.ceil(least)} "
-            "bytes on a device, however the model is cut. Allow as many, or take more devices."
+            f"on_mesh(memory={memory:g}): the parameters, gradients and optimizer state take {math.ceil(least)} bytes "
+            "per device, even with the best cuts. Raise memory to at least that number, or use more devices."
         )
     return balance.cuts(devices * chunks, max(memory / chunks, balance.least_memory(devices * chunks)))
 
@@ -83,18 +83,22 @@ def _named_cuts(
     layers = _validate.listed(layers)
     if len(layers) != stages - 1:
         raise ValueError(
-            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages. Name the {stages - 1} layers that begin a "
-            "stage after the first."
+            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages, so it needs {stages - 1} cuts. Name the "
+            f"{stages - 1} layers at which the second and later stages begin."
         )
     cuts = [0]
     for layer in layers:
         cut = chain.start_of(_weights_of(layer, names, places))
         if cut is None:
-            raise ValueError(f"on_mesh(cuts={layers!r}): the loss does not read {layer!r}. Name another layer.")
+            raise ValueError(
+                f"on_mesh(cuts={layers!r}): the loss does not use the layer {layer!r}, so no stage can begin there. "
+                "Name a layer that the loss uses."
+            )
         if cut <= cuts[-1]:
             raise ValueError(
-                f"on_mesh(cuts={layers!r}): the stage before {layer!r} would be empty. Name the layers in the order "
-                "in which the model runs them, and not the first; layer 4 of a loop is named as in 'blocks:4'."
+                f"on_mesh(cuts={layers!r}): the stage before {layer!r} would be empty. List the layers in the order in "
+                "which the model runs them, and leave out the model's first layer. To name layer 4 of a loop, write "
+                "for example 'blocks:4'."
             )
         cuts.append(cut)
     return cuts[1:]

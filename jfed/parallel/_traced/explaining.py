@@ -112,10 +112,16 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
     """
     training = _declaration.of(method).on_mesh if isinstance(method, Algorithm) else None
     if training is None:
-        raise ValueError("explain(method): give what parallel.on_mesh has returned for a Model.")
+        raise ValueError(
+            "explain(method): it can only explain a method that parallel.on_mesh has made from a Model (not from a "
+            "parallel.Layered). Pass the result of parallel.on_mesh(model, ...)."
+        )
     request = training.request
     if batch is None and request.batch is None:
-        raise ValueError("explain(batch=None): bytes and activations depend on the batch. Give one, or its shapes.")
+        raise ValueError(
+            "explain(batch=None): the bytes sent and the memory for activations depend on the batch, and on_mesh was "
+            "not given a batch either. Pass batch= with an example batch or its shapes."
+        )
     gradient = training.gradient_for(request.batch if batch is None else batch)
     plan, programs = training.plan, gradient.programs_of_stages
     parameters = [
@@ -194,7 +200,10 @@ def _bubble(schedule: schedules.Schedule | None, stages: Sequence[dict[str, Any]
 def _notes_on_splits(training: Training, gradient: BatchGradient) -> Iterator[str]:
     request, plan = training.request, training.plan
     if request.fully_sharded and request.batch is None and gradient.bytes_of_constants():
-        yield "Frozen weights stay whole, since on_mesh got no batch by which to find them."
+        yield (
+            "The frozen weights are not sharded, since on_mesh needs a batch to find them. Give on_mesh batch= to "
+            "shard them."
+        )
     if "tensor" in plan.batch_axes:
         yield "Along the axis 'tensor', convolutions are data-parallel and dense layers model-parallel."
     for axis in gradient.computed_whole:
@@ -203,26 +212,38 @@ def _notes_on_splits(training: Training, gradient: BatchGradient) -> Iterator[st
             whole.sort(key=lambda i: -nbytes(plan.local[i]))
             if whole:
                 size = _terminal.human_bytes(nbytes([plan.local[i] for i in whole]))
-                yield f"Along the axis {axis!r}, {size} of the parameters stay whole: {_listed(plan, whole)}."
+                yield (
+                    f"Along the axis {axis!r}, {size} of the parameters are replicated instead of sharded: "
+                    f"{_listed(plan, whole)}."
+                )
         if operations := gradient.computed_whole[axis]:
-            yield f"Along the axis {axis!r}, every device computes these whole: {', '.join(sorted(operations))}."
+            yield (
+                f"Along the axis {axis!r}, these operations are not split, so every device computes them in full: "
+                f"{', '.join(sorted(operations))}."
+            )
 
 
 def _notes_on_stages(training: Training, gradient: BatchGradient) -> Iterator[str]:
     plan, chain = gradient.plan, _chain(gradient.plan)
     if borrowed := sorted({i for i, _ in gradient.borrowed}):
-        yield f"Several stages read these, so their owner lends them in each step: {_listed(plan, borrowed)}."
+        yield (
+            "Several stages use these parameters, so the stage that stores them sends a copy to the others in each "
+            f"step: {_listed(plan, borrowed)}."
+        )
     flops = [row["flops"] for row in _stages(training, gradient)]
     imbalance = max(flops) / np.mean(flops)
     if imbalance > EVEN and training.request.cuts is not None:
-        yield f"With the cuts that were given, the slowest stage takes {imbalance:.2f} times the mean."
+        yield (
+            f"With the given cuts, the slowest stage takes {imbalance:.2f} times as long as the average stage. Leave "
+            "out cuts= to let on_mesh balance the stages."
+        )
     elif imbalance > EVEN:
         place = int(np.argmax(chain.costs))
         reads = f" on {_listed(plan, sorted(chain.reads[place]))}" if chain.reads[place] else ""
         yield (
-            f"The slowest stage takes {imbalance:.2f} times the mean. The longest operation, "
-            f"{chain.eqns[place].primitive.name}{reads}, takes {chain.costs[place] / np.mean(flops):.2f} times the "
-            "mean and cannot be cut."
+            f"The slowest stage takes {imbalance:.2f} times as long as the average stage. The longest operation, "
+            f"{chain.eqns[place].primitive.name}{reads}, alone takes {chain.costs[place] / np.mean(flops):.2f} times "
+            "as long as the average stage and cannot be cut."
         )
 
 

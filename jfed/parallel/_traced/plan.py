@@ -78,11 +78,15 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     opened = passes.inline(program, _CLOSED)
     if not all(are_arrays(eqn.invars) for eqn in opened.program.eqns):
         raise ValueError(
-            "on_mesh(model): it changes a jax.Ref, which cannot be split or cut. Compute new arrays instead."
+            "on_mesh(model): the model changes a jax.Ref in place, and on_mesh cannot split such a model over devices. "
+            "Let the model compute new arrays instead."
         )
     forward = dataflow.without_unused(opened.program)
     if any(eqn.effects and not eqn.outvars for eqn in forward.eqns):
-        messages.note("on_mesh leaves out the prints and callbacks of a model that return nothing")
+        messages.note(
+            "on_mesh skips the model's prints (such as jax.debug.print) and its callbacks that return nothing, so they "
+            "will not run"
+        )
     return opened._replace(program=forward)
 
 
@@ -98,7 +102,10 @@ def of(request: Request) -> Plan:
     leaves, structure = jax.tree.flatten(request.params)
     for name, x in zip(request.names(), leaves, strict=True):
         if not jnp.issubdtype(x.dtype, jnp.inexact):
-            raise ValueError(f"on_mesh(model): its parameter {name} of {x.dtype} has no gradient. Make it a constant.")
+            raise ValueError(
+                f"on_mesh(model): its parameter {name} of {x.dtype} is not a float, so it has no gradient. Remove it "
+                "from the params, and make it a constant of the model."
+            )
     batch_axes, cuts, example = ("data",) if request.size("data") > 1 else (), list[int](), None
     constants: dict[str, Any] = {}
     undivided = None
@@ -185,8 +192,9 @@ def for_batch(request: Request, plan: Plan, batch: Tree) -> Plan:
     cuts = cutting.like(plan.cuts, plan.traced.chain, new.chain)
     if len(set(cuts)) < len(plan.cuts):
         raise ValueError(
-            "on_mesh: for the shapes of a round's batch the model has too few layers for the cuts of its pipeline. "
-            "Give on_mesh the smallest batch, or pad all to one shape."
+            "on_mesh: this round's batch has other shapes than the batch given to on_mesh, and with them the model "
+            "runs too few layers to fill all pipeline stages. Give on_mesh the smallest batch, or pad all batches to "
+            "one shape."
         )
     return dataclasses.replace(plan, traced=new, cuts=cuts)
 
@@ -210,16 +218,17 @@ def _tensor_choice(request: Request, example: Traced, names: Sequence[str]) -> t
             dims = [dim for dim in range(-len(shape), len(shape)) if can_split(shape[dim], size)]
             if dim is not None and (not isinstance(dim, int) or dim not in dims):
                 raise ValueError(
-                    f"on_mesh(splits={{{pattern!r}: {dim!r}}}): {names[i]} has the shape {shape}, and {size} devices "
-                    f"must divide that dimension. Give one of {[*dims[len(dims) // 2 :], None]}."
+                    f"on_mesh(splits={{{pattern!r}: {dim!r}}}): {names[i]} has the shape {shape}, and cannot be split "
+                    f"over {size} devices along dimension {dim!r}. Give one of {[*dims[len(dims) // 2 :], None]} as "
+                    "the dimension (None does not split it)."
                 )
             fixed[i] = None if dim is None else Split(dim % len(shape), shape[dim])
     choice = tensor.choose(example.forward, len(leaves), size, fixed)
     if not (any(choice.weights) or choice.has_convolutions or fixed):
         usable = (n for n in divisors(size)[:-1] if any(tensor.choose(example.forward, len(leaves), n, {}).weights))
         raise ValueError(
-            f"on_mesh(mesh with an axis 'tensor' of {size}): the model has no matrix with a side that {size} divides. "
-            f"Take {another_mesh(request, 'tensor', next(usable, 1))}."
+            f"on_mesh(mesh with an axis 'tensor' of {size}): the model has no weight matrix with a dimension that is "
+            f"divisible by {size}, so nothing can be split. Use {another_mesh(request, 'tensor', next(usable, 1))}."
         )
     return choice
 

@@ -51,25 +51,29 @@ class Request(NamedTuple):
 def check_batch(request: Request, batch: Tree, axes: Sequence[str]) -> None:
     """Raises a `ValueError` unless microbatches and axes divide a batch."""
     holders = math.prod(map(request.size, axes))
-    why = f"{request.microbatches} microbatches must divide it"
+    why = f"the examples must be divided into {request.microbatches} equal microbatches"
     if axes:
-        why = f"the mesh's axes {tuple(axes)} give examples to {holders} devices, which times {why}"
+        why = f"the mesh's axes {tuple(axes)} split the batch over {holders} devices, and on each device {why}"
     _workers.check_length("on_mesh", batch, holders * request.microbatches, why)
 
 
 def check_mesh(request: Request) -> None:
     """Raises a `ValueError` unless the mesh has known axes, and those that the other arguments need."""
     if not isinstance(request.mesh, Mesh):
-        raise ValueError(f"on_mesh(mesh={request.mesh!r}): give a jfed.mesh.make(...) with axes among {AXES}.")
+        raise ValueError(
+            f"on_mesh(mesh={request.mesh!r}): this is not a mesh. Make one with jfed.mesh.make(shape, names), with "
+            f"axis names among {AXES}."
+        )
     if others := [name for name in request.mesh.axis_names if name not in AXES]:
         raise ValueError(
-            f"on_mesh(mesh with an axis {others[0]!r}): a Model can use the axes {', '.join(AXES)}. Name the axes so, "
-            f"as in mesh.make(({request.mesh.size},), ('data',)); 'sequence' and 'expert' need a parallel.Layered."
+            f"on_mesh(mesh with an axis {others[0]!r}): a Model can use the axes {', '.join(AXES)}, and no others. "
+            f"Rename the axis, as in mesh.make(({request.mesh.size},), ('data',)). The axes 'sequence' and 'expert' "
+            "work only with a parallel.Layered model."
         )
     if request.batch is None and (request.size("tensor") > 1 or request.schedule is not None):
         raise ValueError(
-            "on_mesh(batch=None): the axes 'pipe' and 'tensor' find their plan in the program of a step. Give a batch "
-            "as the rounds will get it, or its shapes."
+            "on_mesh(batch=None): to split the model along the axis 'pipe' or 'tensor', on_mesh has to trace a "
+            "training step. Give a batch like those used in training, or its shapes, as batch=."
         )
     uses = {
         "cuts": (request.cuts, "pipe"),
@@ -78,11 +82,17 @@ def check_mesh(request: Request) -> None:
     }
     for name, (value, axis) in uses.items():
         if value is not None and axis not in request.mesh.axis_names:
-            raise ValueError(f"on_mesh({name}=...): the mesh has no axis {axis!r}. Leave it out, or add the axis.")
+            raise ValueError(
+                f"on_mesh({name}=...): this argument needs a mesh with an axis {axis!r}, but the mesh has no axis "
+                f"{axis!r}. Leave out {name}=, or add that axis to the mesh."
+            )
     if request.gather_once and not request.fully_sharded:
-        raise ValueError("on_mesh(gather_once=True): only FSDP gathers weights. Give fully_sharded=True too.")
+        raise ValueError(
+            "on_mesh(gather_once=True): this option applies only to FSDP, which gathers sharded weights. Give "
+            "fully_sharded=True too, or leave out gather_once."
+        )
     if request.memory is not None:
-        _validate.positive("on_mesh", "memory", request.memory, "give bytes, such as 8e9")
+        _validate.positive("on_mesh", "memory", request.memory, "give the bytes that each device may use, such as 8e9")
 
 
 def another_mesh(request: Request, axis: str, size: int) -> str:
@@ -106,6 +116,6 @@ def matching(where: str, pattern: str, names: Sequence[str]) -> set[int]:
         if places := {i for i, name in enumerate(dotted) if fnmatch.fnmatchcase(name, wanted)}:
             return places
     raise ValueError(
-        f"on_mesh({where}=...): no parameter has the name {pattern!r}. Give a part of a path such as "
-        f"{names[len(names) // 2]!r}, in which * stands for any text."
+        f"on_mesh({where}=...): no parameter has the name {pattern!r}. Give a parameter's path, such as "
+        f"{names[len(names) // 2]!r}, or a part of a path. You can use * as a wildcard."
     )

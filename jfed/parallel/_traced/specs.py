@@ -33,24 +33,34 @@ def planned(where: str, mesh: Mesh, model: Any, batch: Tree, loss: Callable | No
       The shapes of the parameters, and a `PartitionSpec` for each.
     """
     if model is None or batch is None:
-        raise ValueError(f"{where}: nothing says how to split the model. Give model= and batch=, or specs=.")
+        raise ValueError(
+            f"{where}: it needs to know how to split the model. Give both model= and batch= to split it automatically, "
+            "or give the partition specs as specs=."
+        )
     _validate.parts(where, model=model)
     axes = [name for name in mesh.axis_names if name in _AXES]
     if len(axes) != 1:
-        raise ValueError(f"{where}(mesh with the axes {mesh.axis_names}): name the one that splits the model 'tensor'.")
+        raise ValueError(
+            f"{where}(mesh with the axes {mesh.axis_names}): exactly one axis of the mesh must be for splitting the "
+            "model. Name that axis 'tensor'."
+        )
     params, size = shapes_of(jax.eval_shape(model.init, jax.random.key(0))), mesh.shape[axes[0]]
     names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
     program = _program(where, cross_entropy(model) if loss is None else loss, params, batch)
     choice = tensor.choose(program, len(names), size, {}, pads=False)
     if not any(choice.weights):
-        raise ValueError(f"{where}: the model has no matrix with a side that {size} divides. Take another mesh.")
+        raise ValueError(
+            f"{where}: the model has no weight matrix with a dimension that is divisible by {size}, so nothing can be "
+            f"split. Use a mesh whose axis {axes[0]!r} has a size that divides the model's layer widths."
+        )
     if choice.undivided is not None:
         place, length = choice.undivided
         messages.warn(
             messages.SlowOrLarge,
-            f"{where}: {size} devices do not divide the {length} heads, units or tokens of {names[place]}, so they "
-            "exchange whole activations of that layer",
-            f"Build the model with {math.ceil(length / size) * size} of them, or take another mesh",
+            f"{where}: the {length} heads, units or tokens of {names[place]} cannot be split evenly over {size} "
+            "devices, so the devices exchange the full activations of that layer, which is slow",
+            f"Build that layer with the size {math.ceil(length / size) * size}, or split it over a number of devices "
+            f"that divides {length}",
         )
     specs = [PartitionSpec(*[None] * split.dim, axes[0]) if split else PartitionSpec() for split in choice.weights]
     return params, jax.tree.unflatten(jax.tree.structure(params), specs)

@@ -294,8 +294,9 @@ class Shards(trees.Packed):
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
-            f"on_mesh keeps this tree in shards, which have no attribute {name!r}. Read it from tree = "
-            "shards.unpacked(), and put shards.with_values(tree) into the state after a change."
+            f"on_mesh stores this part of the state as shards, which have no attribute {name!r}. Call .unpacked() on "
+            "the shards to get the ordinary tree. To change the state, put shards.with_values(changed_tree) in their "
+            "place."
         )
 
 

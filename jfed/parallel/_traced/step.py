@@ -142,9 +142,9 @@ class BatchGradient:
         if names := self.computed_whole[axis.name] & kernels.NAMES:
             messages.warn(
                 messages.SlowOrLarge,
-                f"on_mesh cannot split the kernel {min(names)} along the axis {axis.name!r}, so every device computes "
-                "it whole",
-                "Use parallel.data_parallel, or write that layer with JAX's operations",
+                f"on_mesh cannot split the custom kernel {min(names)} along the axis {axis.name!r}, so every device "
+                "repeats its whole computation",
+                "Use parallel.data_parallel instead, or write that layer with ordinary JAX operations",
             )
         gradients = [PARTIAL if i in are_partial else split for i, split in zip(places, splits, strict=True)]
         backward = {v for v, now in staging.passes_of(program).items() if now >= whole.stages}

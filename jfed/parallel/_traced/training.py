@@ -78,11 +78,14 @@ def algorithm(request: planning.Request) -> Algorithm:
 
     def init_fn(params: Tree) -> State:
         if odd := _placement.unlike(params, request.params):
-            raise ValueError(f"on_mesh: init was given params with {odd}; give those of model.init.")
+            raise ValueError(
+                f"on_mesh: init was given params with {odd}, so they do not match the model. Give it params like those "
+                "that model.init returns."
+            )
         if jax.tree.leaves(shapes_of(params)) != jax.tree.leaves(request.params):
             raise ValueError(
-                "on_mesh: init was given params with other dtypes than those of model.init. Give on_mesh a model that "
-                "has these, such as model._replace(init=lambda key: params)."
+                "on_mesh: init was given params with other dtypes than those of model.init. Give on_mesh a model whose "
+                "init returns your dtypes, such as model._replace(init=lambda key: params)."
             )
         return State._make([*started(plan.layout.distributed(params)), plan.frozen.packed()])
 
@@ -90,8 +93,8 @@ def algorithm(request: planning.Request) -> Algorithm:
     def round_fn(state: State, batch: Tree, key: jax.Array) -> tuple[State, dict]:
         if not state.frozen.source.is_like(plan.frozen):
             raise ValueError(
-                "on_mesh: a round got the state of another mesh or of other frozen weights. Start from "
-                "method.init(params), or restore a checkpoint into that."
+                "on_mesh: the state given to this round was made for another mesh or for other frozen weights. Make "
+                "the state with this method's init(params), and restore any checkpoint into that state."
             )
         gradient_fn = gradient_for(batch)
         _optimizer.check_precision(request.params)
@@ -169,8 +172,9 @@ def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradi
     )
     if needed > memory * _ROUNDING:
         raise ValueError(
-            f"on_mesh(memory={memory:g}): with the weights that several stages read, as a tied embedding or a penalty "
-            f"in the loss, a device takes {needed} bytes. Allow more, or decay weights in the optimizer."
+            f"on_mesh(memory={memory:g}): a device needs {needed} bytes, because it also gets copies of weights that "
+            "several stages use, such as a tied embedding or weights in a penalty of the loss. Raise memory, or remove "
+            "the penalty and decay weights in the optimizer."
         )
 
 

@@ -25,10 +25,10 @@ def warn(request: Request, plan: Plan, sent: Callable[[], Sent]) -> None:
         (name, length), size = plan.undivided, request.size("tensor")
         messages.warn(
             messages.SlowOrLarge,
-            f"on_mesh: {size} devices do not divide the {length} heads or units of {name}, so its layer is not split "
-            f"as in Megatron-LM, and a device sends {_terminal.human_bytes(int(sent().by_axis['tensor'].max()))} a "
-            "step over the axis 'tensor'",
-            f"Take {another_mesh(request, 'tensor', math.gcd(size, length))}",
+            f"on_mesh: the {length} heads or units of {name} cannot be split evenly over {size} devices, so this layer "
+            "is not split as in Megatron-LM, and each device sends up to "
+            f"{_terminal.human_bytes(int(sent().by_axis['tensor'].max()))} per step over the axis 'tensor'",
+            f"Use {another_mesh(request, 'tensor', math.gcd(size, length))}",
         )
     sharing = request.mesh.size // (1 if request.fully_sharded else request.size("data"))
     held = plan.layout.storage.nbytes() + plan.frozen.layout.storage.nbytes() + _bytes_borrowed(request, plan)
@@ -36,12 +36,12 @@ def warn(request: Request, plan: Plan, sent: Callable[[], Sent]) -> None:
         largest = max(range(len(plan.local)), key=lambda i: nbytes(plan.local[i]))
         fix = f"mesh.make(({request.mesh.size},), ('data',)) with fully_sharded=True"
         if request.mesh.size == request.size("data"):
-            fix = "a number of devices that divides its sides"
+            fix = "a number of devices that divides a dimension of that array"
         messages.warn(
             messages.SlowOrLarge,
-            f"on_mesh leaves a device {held / whole:.0%} of the weights, where an even share is {1 / sharing:.0%}; the "
-            f"largest there is {plan.names[largest]}",
-            f"See parallel.explain for the cause, or take {fix}",
+            f"on_mesh leaves a device with {held / whole:.0%} of the weights, where an even share is "
+            f"{1 / sharing:.0%}, and the largest array on that device is {plan.names[largest]}",
+            f"Use {fix}, or call parallel.explain(method) to see the cause",
         )
 
 

@@ -211,8 +211,9 @@ def planned(step: Algorithm, mesh: Mesh, count: int, *, compresses: bool) -> Wor
     """Makes `count` workers for `diloco` and its variants, which must get the loss and the optimizer of the plan."""
     if has_fixed_seed(step):
         raise ValueError(
-            "diloco(inner=...): it draws from a fixed seed, so these workers would all draw the same numbers. Split "
-            "workers only by tensor, or keep a key in the optimizer's state as optax.add_noise does."
+            "diloco(inner=...): this optimizer draws random numbers from a fixed seed, so these workers would all draw "
+            "the same numbers. Split workers only by tensor parallelism, or use an optimizer that keeps a key in its "
+            "state, as optax.add_noise does."
         )
     steps = PlannedWorkers(step, mesh, count, compresses=compresses)
     return Workers(count, WORKERS, mesh, steps.specs_of, sharing=count // mesh.shape[WORKERS], planned=steps)

@@ -120,10 +120,15 @@ def alexnet(
     """
     for name, sizes, original in (("image_shape", image_shape, (224, 224, 3)), ("stem", stem, (11, 4))):
         if len(sizes) != len(original) or not all(_validate.is_whole(size, 1) for size in sizes):
-            raise ValueError(f"alexnet({name}={sizes}): give whole numbers of at least 1, such as {original}.")
-    _validate.at_least_one("alexnet", "num_classes", num_classes, "it is the number of labels")
-    _validate.has_value("alexnet", "width", width, "Give a number, such as 0.25")
-    _validate.positive("alexnet", "width", width, "1 is the original, 0.0625 trains on a CPU")
+            raise ValueError(
+                f"alexnet({name}={sizes}): give whole numbers of at least 1, as a tuple of length {len(original)} such "
+                f"as {original}."
+            )
+    _validate.at_least_one("alexnet", "num_classes", num_classes, "give the number of classes in your data")
+    _validate.has_value("alexnet", "width", width, "Give a Python number, such as 0.25")
+    _validate.positive(
+        "alexnet", "width", width, "use 1 for the original AlexNet, or 0.0625 for a narrow one that trains on a CPU"
+    )
     convolve = _xla_convolution if convolution is None else convolution
     if not callable(convolve):
         raise ValueError(f"alexnet(convolution={convolution!r}): give a function such as jfed.models.conv2d.")
@@ -137,8 +142,9 @@ def alexnet(
         left = [(size - 3) // 2 + 1 for size in left] if pool else left
         if min(left) < 1:
             raise ValueError(
-                f"alexnet(image_shape={tuple(image_shape)}, stem={tuple(stem)}): nothing of the image is left after "
-                "the pools; take a smaller stem such as (5, 1), or larger images."
+                f"alexnet(image_shape={tuple(image_shape)}, stem={tuple(stem)}): the strides and pooling layers shrink "
+                "these images to nothing. Use a smaller stem (kernel size, stride), such as stem=(5, 1), or larger "
+                "images."
             )
 
     def init_fn(key: jax.Array) -> HybridParams:
@@ -155,7 +161,10 @@ def alexnet(
 
     def features_fn(params: Tree, x: jax.Array) -> jax.Array:
         if x.shape[1:] != tuple(image_shape):
-            raise ValueError(f"alexnet(x of shape {x.shape}): give images [b, {', '.join(map(str, image_shape))}].")
+            raise ValueError(
+                f"alexnet(x of shape {x.shape}): the model expects images of shape [batch, "
+                f"{', '.join(map(str, image_shape))}]. Resize the images, or build the model with their image_shape."
+            )
         x = jnp.asarray(x, jnp.result_type(x, params[0].kernel))  # images may be bytes
         for layer, stride, pad, pool in zip(params, strides, pads, pools, strict=True):
             x = convolve(x, layer.kernel, strides=(stride, stride), padding=((pad, pad), (pad, pad)))

@@ -113,7 +113,10 @@ def hybrid_variable_batch(
     """
     where = "hybrid_variable_batch"
     if dense_optimizer is None:
-        raise ValueError(f"{where}(dense_optimizer=None): dense layers take n updates a step; give their optimizer.")
+        raise ValueError(
+            f"{where}(dense_optimizer=None): the dense layers are updated several times per step, so they need their "
+            "own optimizer. Give an optax optimizer as dense_optimizer."
+        )
     return _hybrid(where, model, loss, optimizer, dense_optimizer, workers, scheme, all_reduce, 1)
 
 
@@ -150,13 +153,21 @@ def _hybrid(
     mean = _workers.mean(where, team, all_reduce, None)
     if not isinstance(model, HybridModel) or not callable(model.features) or not callable(loss):
         raise ValueError(
-            f"{where}(model={model!r}, loss={loss!r}): give a HybridModel such as alexnet(), and a function."
+            f"{where}(model={model!r}, loss={loss!r}): one of these arguments has the wrong type. Give a HybridModel "
+            "such as alexnet() as model, and a function (logits, labels) as loss."
         )
     turns = scheme(team.count) if callable(scheme) else None
     if not isinstance(turns, Turns):
-        raise ValueError(f"{where}(scheme={scheme!r}): give assemble_all, in_turns, in_parts, or a function like them.")
+        raise ValueError(
+            f"{where}(scheme={scheme!r}): this is not a scheme for exchanging activations. Give one of the functions "
+            "assemble_all, in_turns or in_parts (not its name as a string), or your own function that returns "
+            "parallel.Turns."
+        )
     if period and team.count > 1 and len(turns.collect) == 1:
-        raise ValueError(f"{where}(scheme={scheme!r}): all examples come in one turn; take in_turns or in_parts.")
+        raise ValueError(
+            f"{where}(scheme={scheme!r}): this scheme sends all examples to the dense layers at once, so these cannot "
+            "be updated several times per step. Use scheme=in_turns or scheme=in_parts."
+        )
     method = _Method(where, model, loss, team, turns, mean, optimizer, dense_optimizer, period or len(turns.collect))
     spread = _workers.stepping(team, functools.partial(_step, method), HybridState, "dense", "dense_optimizer")
 
@@ -175,7 +186,13 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
     _check_layers(method.where, params, team.axis_name, team.count)
     if team.count > 1 or one_optimizer:  # one device has one optimizer, of the whole model
         name, seen = ("optimizer", params) if one_optimizer else ("dense_optimizer", params.dense)
-        check_elementwise(method.where, name, optimizer, seen, "take one such as optax.adam for dense layers")
+        check_elementwise(
+            method.where,
+            name,
+            optimizer,
+            seen,
+            "Use an elementwise optimizer, such as optax.adam, for the dense layers",
+        )
     features, dense = _workers.placed(team, params.features), _split(team, params.dense)
     states = _workers.each(team, optimizer.init, own=(True,))(dense)
     state = HybridState(features, dense, method.optimizer.init(features), states, jnp.zeros((), jnp.int32))
@@ -188,8 +205,8 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
 def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
     """Rejects a batch that cannot be split, and warns of models or losses in which examples influence each other."""
     where, n, divisor = method.where, method.team.count, method.turns.divisor
-    why = f"the axis {method.team.axis_name!r} has {n} workers, which must divide it"
-    cut = f", and each worker's share is taken in {divisor} parts" if divisor > 1 else ""
+    why = f"the axis {method.team.axis_name!r} has {n} workers, which need equal shares of the batch"
+    cut = f", and each share is divided again into {divisor} equal parts" if divisor > 1 else ""
     _workers.check_length(where, batch, n * divisor, why + cut)
     _losses.check_rows(where, "features", method.model.features, state.features, batch["x"], n)
     logits = jax.ShapeDtypeStruct((len(batch["x"]), state.dense[-1].bias.size), state.dense[-1].bias.dtype)
@@ -199,13 +216,17 @@ def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
 
 def _check_layers(where: str, params: HybridParams, axis_name: Any, n: int) -> None:
     if not params.dense:
-        raise ValueError(f"{where}(params with no dense layer): give one at least, which makes the logits.")
+        raise ValueError(
+            f"{where}(params with no dense layer): the model needs a dense layer to compute the logits. Put at least "
+            "one layer into params.dense."
+        )
     inputs = params.dense[0].kernel.shape[0]
     for i, (kernel, bias) in enumerate(params.dense):
         if jnp.shape(kernel) != (inputs, *jnp.shape(bias)):
             raise ValueError(
-                f"{where}(dense[{i}] with kernel {jnp.shape(kernel)} and bias {jnp.shape(bias)}): it has {inputs} "
-                "inputs; give [I, O] and [O]."
+                f"{where}(dense[{i}] with kernel {jnp.shape(kernel)} and bias {jnp.shape(bias)}): this layer gets "
+                f"{inputs} inputs, and these shapes do not fit. Give it a kernel of shape [{inputs}, outputs] and a "
+                "bias of shape [outputs]."
             )
         inputs = kernel.shape[1]
         divides(f"{where}: dense[{i}]", {axis_name: n}, axis_name, units=inputs)
@@ -240,8 +261,9 @@ def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) ->
     h, back = statistics.vjp(lambda features: model.features(features, x), features)
     if h.shape != (x.shape[0], dense[0].kernel.shape[0]):
         raise ValueError(
-            f"{method.where}: features of {x.shape[0]} examples have shape {h.shape}, and the first dense layer "
-            f"{dense[0].kernel.shape[0]} inputs; flatten them to [b, F]."
+            f"{method.where}: model.features returned shape {h.shape} for {x.shape[0]} examples, but the first dense "
+            f"layer has {dense[0].kernel.shape[0]} inputs. Let model.features return a flat array of shape [examples, "
+            f"{dense[0].kernel.shape[0]}]."
         )
     collected, sent_back = jax.vjp(lambda h: tuple(collect(h, axis_name) for collect in turns.collect), h)
     labels = [jax.tree.map(lambda v, c=collect: c(v, axis_name), y) for collect in turns.collect]
@@ -265,7 +287,8 @@ def _update_dense(
         values = method.loss(dense_layers(dense, h, method.model.activation, method.team.axis_name), y)
         if values.shape != h.shape[:1]:
             raise ValueError(
-                f"{method.where}: the loss returned shape {values.shape} for {h.shape[0]} examples; give [b']."
+                f"{method.where}: the loss returned shape {values.shape} for {h.shape[0]} examples. Let it return one "
+                f"value per example, with shape ({h.shape[0]},)."
             )
         return jnp.mean(wide(values))
 

@@ -135,7 +135,8 @@ def zigzag_attention(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: str | 
     if q.shape[1] % 2:
         raise ValueError(
             f"zigzag_attention(tokens={q.shape[1]}): each of the {size(axis_name)} devices of axis {axis_name!r} needs "
-            f"an even number of tokens; take {2 * size(axis_name)} k tokens in all, or ring_attention."
+            f"an even number of tokens. Use a total sequence length that is a multiple of {2 * size(axis_name)}, or "
+            "use ring_attention."
         )
     parts = _to_zigzag(jnp.concatenate([q, k, v], axis=-1), axis_name)
     q, k, v = jnp.split(parts, 3, axis=-1)
@@ -197,8 +198,8 @@ def _swapped_on_odd(pair: list[jax.Array], axis_name: Any) -> list[jax.Array]:
 def _check_shapes(where: str, q: jax.Array, k: jax.Array, v: jax.Array) -> None:
     if q.ndim != 4 or not q.shape == k.shape == v.shape:
         raise ValueError(
-            f"{where}(q={q.shape}, k={k.shape}, v={v.shape}): all must be [examples, tokens, heads, numbers] of one "
-            "shape; repeat keys and values that several heads share."
+            f"{where}(q={q.shape}, k={k.shape}, v={v.shape}): q, k and v must have the same shape, [examples, tokens, "
+            "heads, head size]. For grouped-query attention, repeat keys and values until they have as many heads as q."
         )
 
 
@@ -207,7 +208,9 @@ def _by_heads(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: Any, layout: 
     if size(axis_name) > 1:
         tokens = q.shape[1] * size(axis_name)
         if isinstance(tokens, int) and blocks.is_long(tokens, tokens):
-            blocks.note(tokens, "is not used in a ring. To use it, take all_to_all_attention")
+            blocks.note(
+                tokens, "is not used by ring or zigzag attention. To use that kernel, switch to all_to_all_attention"
+            )
         return _in_a_ring(q, k, v, axis_name, layout)
     standard = Standard(q.shape[-1] ** -0.5, causal=True)
 

@@ -187,7 +187,7 @@ def _share(where: str, x: jax.Array, axis_name: Any, axis: int) -> int:
     n = lax.axis_size(axis_name)
     if x.shape[axis] % n:
         raise ValueError(
-            f"{where}(x of shape {x.shape}): the axis {axis_name!r} has {n} devices, which must divide dimension "
-            f"{axis}; take a multiple of {n}."
+            f"{where}(x of shape {x.shape}): the axis {axis_name!r} has {n} devices, and dimension {axis} of x cannot "
+            f"be split evenly over them. Make the size of that dimension a multiple of {n}."
         )
     return x.shape[axis] // n

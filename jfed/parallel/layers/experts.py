@@ -89,14 +89,17 @@ def mixture_of_experts(
     where = "mixture_of_experts"
     _validate.at_least_one(where, "num_experts", num_experts, "a good start is 8")
     if hidden is not None:
-        _validate.at_least_one(where, "hidden", hidden, "leave it out for four times the width")
-    _validate.at_least_one(where, "top", top, "1 and 2 are usual")
+        _validate.at_least_one(where, "hidden", hidden, "leave it out to get four times the width of the model")
+    _validate.at_least_one(where, "top", top, "it is the number of experts per token, usually 1 or 2")
     if top > num_experts:
-        raise ValueError(f"{where}(top={top}): there are {num_experts} experts to choose; take at most as many.")
-    _validate.has_value(where, "capacity_factor", capacity_factor, "Give a number, such as 1.25")
+        raise ValueError(
+            f"{where}(top={top}): there are {num_experts} experts, too few to route each token to {top} of them. Use "
+            f"top={num_experts} or less."
+        )
+    _validate.has_value(where, "capacity_factor", capacity_factor, "Give a Python number, such as 1.25")
     _validate.positive(where, "capacity_factor", capacity_factor, "a good start is 1.25")
-    _validate.at_least_zero(where, "balance", balance, "a good start is 0.01, and 0 leaves the loss out")
-    _validate.at_least_one(where, "groups", groups, "1 counts capacity over whole examples")
+    _validate.at_least_zero(where, "balance", balance, "use 0.01 as a start, or 0 for no load-balancing loss")
+    _validate.at_least_one(where, "groups", groups, "use 1 to compute the experts' capacity over each whole sequence")
 
     def init_fn(key: jax.Array, width: int) -> Tree:
         for_router, for_in, for_out = jax.random.split(key, 3)
@@ -139,8 +142,8 @@ def _groups_here(groups: int, tokens: int, axes: Axes) -> int:
     parts = size(axes.sequence)
     if groups % parts or tokens * parts % groups:
         raise ValueError(
-            f"mixture_of_experts(groups={groups}): the {parts} devices of the axis of tokens must divide it, and it "
-            f"the {tokens * parts} tokens; take another multiple of {parts}."
+            f"mixture_of_experts(groups={groups}): groups must be a multiple of the {parts} devices that split the "
+            f"sequence, and must divide its {tokens * parts} tokens. Use such a number, for example groups={parts}."
         )
     return groups // parts
 

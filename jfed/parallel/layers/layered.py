@@ -106,6 +106,7 @@ def divides(where: str, sizes: Mapping[str, int], axis: str, **dimension: int) -
     n = sizes.get(axis, 1)
     if length % n or not length:
         raise ValueError(
-            f"{where}({name}={length}): the mesh's axis {axis!r} has {n} devices, which must divide it; "
-            f"take {name}={-(-max(length, 1) // n) * n}, or another mesh."
+            f"{where}({name}={length}): the mesh's axis {axis!r} has {n} devices, and {length} cannot be split evenly "
+            f"over them. Change this size to a multiple of {n}, such as {name}={-(-max(length, 1) // n) * n}, or "
+            "change the size of that axis."
         )

@@ -56,9 +56,12 @@ def mlp(*sizes: int) -> Network:
     (5, 10)
     """
     if len(sizes) < 2:
-        raise ValueError(f"mlp(sizes={sizes}): there must be inputs and outputs; write mlp(784, 200, 10).")
+        raise ValueError(
+            f"mlp(sizes={sizes}): it needs at least two sizes, the number of inputs and the number of outputs. Write "
+            "for example mlp(784, 200, 10)."
+        )
     for size in sizes:
-        _validate.at_least_one("mlp", "sizes", size, "it is the size of an array")
+        _validate.at_least_one("mlp", "sizes", size, "give the width of each layer, as in mlp(784, 200, 10)")
     kernels = list(zip(sizes[:-1], sizes[1:], strict=True))
     names = [f"layer_{i}" for i in range(len(kernels))]
     return _network("mlp", names, kernels, sizes[:1])
@@ -89,7 +92,10 @@ def cnn(
     """
     image_shape, channels = tuple(image_shape), tuple(channels)
     if len(image_shape) != 3:
-        raise ValueError(f"cnn(image_shape={image_shape}): give height, width and channels, such as (28, 28, 1).")
+        raise ValueError(
+            f"cnn(image_shape={image_shape}): it needs three numbers. Give the height, width and channels of an image, "
+            "such as (28, 28, 1)."
+        )
     for name, values in {
         "image_shape": image_shape,
         "channels": channels,
@@ -98,13 +104,16 @@ def cnn(
         "kernel_size": (kernel_size,),
     }.items():
         for value in values:
-            _validate.at_least_one("cnn", name, value, "it is the size of an array")
+            _validate.at_least_one(
+                "cnn", name, value, "write for example cnn((28, 28, 1), channels=(32, 64), hidden=128, num_classes=10)"
+            )
     *image, first = image_shape
     left = [size // 2 ** len(channels) for size in image]
     if not all(left):
         raise ValueError(
-            f"cnn(channels={channels}): {len(channels)} poolings of a {image[0]} x {image[1]} image leave none of it; "
-            f"take at most {int(math.log2(min(image)))} convolutions."
+            f"cnn(channels={channels}): each convolution is followed by pooling, and {len(channels)} poolings shrink a "
+            f"{image[0]} x {image[1]} image to nothing. Shorten channels to at most {int(math.log2(min(image)))} "
+            "convolutions."
         )
     through = (first, *channels)
     kernels = [(kernel_size, kernel_size, *pair) for pair in zip(through[:-1], through[1:], strict=True)]
@@ -126,7 +135,10 @@ def _network(where: str, names: list[str], kernels: list[tuple[int, ...]], input
         flat = len(input_shape) == 1 and math.prod(x.shape[1:]) == input_shape[0]
         if x.ndim < 2 or not (flat or x.shape[1:] == input_shape) or not jnp.issubdtype(x.dtype, jnp.floating):
             wanted = ", ".join(map(str, input_shape))
-            raise ValueError(f"{where}(x of shape {x.shape} and dtype {x.dtype}): convert it to floats [B, {wanted}].")
+            raise ValueError(
+                f"{where}(x of shape {x.shape} and dtype {x.dtype}): the model expects floats of shape [batch, "
+                f"{wanted}]. Reshape or convert x to match."
+            )
         for name, layer in layers.items():
             if name.startswith("conv"):
                 x = _pool(jax.nn.relu(_conv(params[name], x, layer.split, axis_name)))

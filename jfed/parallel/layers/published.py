@@ -34,10 +34,16 @@ def published(model: Pretrained) -> Layered:
     stays tied. The tensor axis must divide the heads of keys and the hidden units; sequence and expert are not offered.
     """
     if not isinstance(model, Pretrained):
-        raise ValueError(f"published(model={type(model).__name__}): it needs a whole model of models.pretrained(name).")
+        raise ValueError(
+            f"published(model={type(model).__name__}): it needs a complete pretrained model, without adapters or "
+            "wrappers. Pass the result of models.pretrained(name)."
+        )
     architecture, shapes = model.architecture, jax.eval_shape(model.init, jax.random.key(0))
     if architecture.head == "none" or architecture.dropout:
-        raise ValueError(f"published({model}): it needs a head and no dropout; load it with classes=, dropout=0.0.")
+        raise ValueError(
+            f"published({model}): the model must have an output head and no dropout. Load it with "
+            "models.pretrained(name, dropout=0.0), and add classes= if it has no head."
+        )
     names = forward.block_names(architecture)
     size = 0 if architecture.side else shapes["embed"]["tokens"]["embedding"].shape[0]
     tied = architecture.head == "tokens" and "embedding" not in shapes.get("head", {}).get("out", {})

@@ -43,7 +43,10 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
     float32
     """
     if not jnp.issubdtype(x.dtype, jnp.floating):
-        raise ValueError(f"product(x of dtype {x.dtype}): x must be floating; convert it, as x.astype(jnp.float32).")
+        raise ValueError(
+            f"product(x of dtype {x.dtype}): x must have a floating-point dtype. Convert it, for example with "
+            "x.astype(jnp.float32)."
+        )
     return _product(*_axis.vary_alike(x, kernel))
 
 
@@ -325,7 +328,10 @@ def embedding(
     [[ 7.  5. nan]]
     """
     if not jnp.issubdtype(tokens.dtype, jnp.integer):
-        raise ValueError(f"embedding(tokens of dtype {tokens.dtype}): tokens must be integers; convert them first.")
+        raise ValueError(
+            f"embedding(tokens of dtype {tokens.dtype}): tokens must be integers. Convert them, for example with "
+            "tokens.astype(jnp.int32)."
+        )
     tokens = tokens.astype(jnp.int32)  # small integers may not hold the vocabulary's size
     rows, n = table.shape[0], conjugate.size(axis_name)
     here = tokens - conjugate.index(axis_name) * rows
@@ -355,8 +361,8 @@ def cross_entropy(logits: jax.Array, labels: jax.Array, axis_name: str | None = 
     """
     if labels.shape != logits.shape[:-1]:
         raise ValueError(
-            f"cross_entropy(labels of shape {labels.shape}): give one for each of the logits' {logits.shape[:-1]}, and "
-            "-100 where there is none."
+            f"cross_entropy(labels of shape {labels.shape}): the labels must have shape {logits.shape[:-1]}, that of "
+            "the logits without their last axis. Give one label for each position, and -100 for positions to ignore."
         )
     columns, n = logits.shape[-1], conjugate.size(axis_name)
     labels, left_out, wrong = _labels.read("cross_entropy", labels, n * columns)

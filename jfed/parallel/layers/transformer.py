@@ -97,7 +97,9 @@ def transformer(
     where = "transformer"
     sizes = {"vocabulary_size": vocabulary_size, "width": width, "layers": layers, "heads": heads, "context": context}
     for name, value in sizes.items():
-        _validate.at_least_one(where, name, value, "it is the size of an array or a number of layers")
+        _validate.at_least_one(
+            where, name, value, "write for example transformer(256, width=128, layers=4, heads=4, context=128)"
+        )
     if width % heads:
         raise ValueError(
             f"{where}(width={width}): width must be a multiple of heads={heads}; "
@@ -105,15 +107,27 @@ def transformer(
         )
     _validate.flags(where, sequence_parallel=sequence_parallel, overlap=overlap)
     if overlap and not sequence_parallel:
-        raise ValueError(f"{where}(overlap=True): it is the messages of sequence_parallel that overlap; set that too.")
+        raise ValueError(
+            f"{where}(overlap=True): this option overlaps the communication of sequence parallelism with computation, "
+            "but sequence parallelism is off. Give sequence_parallel=True too, or leave out overlap."
+        )
     attention = functools.partial(jax.nn.dot_product_attention, is_causal=True) if attention is None else attention
     for name, f in {"attention": attention, "sequence_attention": sequence_attention}.items():
         if not callable(f):
-            raise ValueError(f"{where}({name}={f!r}): give a function of jfed.parallel, or leave it out.")
+            raise ValueError(
+                f"{where}({name}={f!r}): it must be an attention function. Pass the function itself, or leave out "
+                f"{name}= to use the default."
+            )
     if feed_forward is not None and not isinstance(feed_forward, FeedForward):
-        raise ValueError(f"{where}(feed_forward={feed_forward!r}): give mixture_of_experts(...), or leave it out.")
+        raise ValueError(
+            f"{where}(feed_forward={feed_forward!r}): it must be a feed-forward layer of jfed.parallel. Give "
+            "mixture_of_experts(...), or leave out feed_forward= to get a dense MLP."
+        )
     if not _is_float(compute_dtype):
-        raise ValueError(f"{where}(compute_dtype={compute_dtype!r}): must be a dtype of floats; take jnp.bfloat16.")
+        raise ValueError(
+            f"{where}(compute_dtype={compute_dtype!r}): it must be a floating-point dtype. Use jnp.bfloat16 or "
+            "jnp.float32."
+        )
     layout = tensor.OVERLAPPED if overlap else tensor.SPLIT if sequence_parallel else tensor.WHOLE
     names = [f"block_{i}" for i in range(layers)]
 
@@ -259,15 +273,19 @@ class _Decoder(NamedTuple):
 
 def _check_tokens(x: jax.Array, context: int, axes: Axes, layout: tensor.Layout) -> None:
     if x.ndim != 2 or not jnp.issubdtype(x.dtype, jnp.integer):
-        raise ValueError(f"transformer(x of shape {x.shape} and dtype {x.dtype}): tokens must be integers [B, T].")
+        raise ValueError(
+            f"transformer(x of shape {x.shape} and dtype {x.dtype}): the model expects token ids. Give an integer "
+            "array of shape [batch, tokens]."
+        )
     s, t = conjugate.size(axes.sequence), conjugate.size(axes.tensor)
     if x.shape[1] * s > context:
         raise ValueError(
-            f"transformer(context={context}): the sequence has {x.shape[1] * s} tokens, at most {context} have a "
-            "position; cut the sequence or build the model with a longer context."
+            f"transformer(context={context}): the sequence has {x.shape[1] * s} tokens, but the model has position "
+            f"embeddings for only {context}. Shorten the sequence, or build the model with a longer context."
         )
     if layout is not tensor.WHOLE and x.shape[1] % t:
         raise ValueError(
-            f"transformer(sequence_parallel=True): the mesh's axis {axes.tensor!r} has {t} devices, which must divide "
-            f"the {x.shape[1]} tokens of a device; take sequences of a multiple of {s * t}."
+            f"transformer(sequence_parallel=True): the mesh's axis {axes.tensor!r} has {t} devices, and the "
+            f"{x.shape[1]} tokens cannot be split evenly over them. Use a total sequence length that is a multiple of "
+            f"{s * t}."
         )

@@ -104,7 +104,7 @@ def fastest(
     if key not in known:
         known[key] = _searched(job, functools.partial(_tried, job, make, model, batch))
         if known[key] is not None:
-            messages.note(f"the fastest plan that fits is {known[key]}")
+            messages.note(f"by its predicted memory and step time, the fastest strategy that fits is {known[key]}")
     return known[key]
 
 
@@ -116,8 +116,11 @@ def dealt_out(accumulate: int, data: int, share: int) -> int:
 def fix(choice: Choice | None) -> str:
     """What to do about a strategy that does not fit."""
     if choice is None:
-        return "No mesh of these devices fits, so take more devices, a lower length, a smaller model, or lora=8"
-    return f"Take {choice}, which fits"
+        return (
+            "No mesh of these devices fits the model into memory, so use more devices, shorter sequences (length=), a "
+            "smaller model, or LoRA (lora=8)"
+        )
+    return f"Use {choice}, which fits into memory"
 
 
 def _searched(job: _Job, tried: Callable[[Choice], _Trial | None]) -> Choice | None:
@@ -170,7 +173,7 @@ def _tried(job: _Job, make: Callable[..., Algorithm], model: Any, batch: Tree, c
             raise
         return None
     size, seconds = _terminal.human_bytes(trial.need.total), _terminal.human_number(trial.time.total)
-    messages.note(f"{choice} would need {size} on a device, and {seconds} s a step")
+    messages.note(f"the strategy {choice} would need {size} of memory per device, and {seconds} s per step")
     return trial
 
 

@@ -51,24 +51,29 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
     """Assigns the parts of a model to the devices of a mesh."""
     if not hasattr(model, "functions"):
         raise ValueError(
-            f"{where}(model={type(model).__name__}): it needs a parallel.Layered model, whose blocks it can split. "
-            "Train any other model by on_mesh."
+            f"{where}(model={type(model).__name__}): it works only with a parallel.Layered model, such as "
+            "parallel.transformer(...). To train any other model on a mesh, use parallel.on_mesh."
         )
     if not isinstance(mesh, Mesh) or not set(mesh.axis_names) <= set(AXES):
-        raise ValueError(f"{where}(mesh={mesh!r}): give a jfed.mesh.make(...) whose axes are among {', '.join(AXES)}.")
+        raise ValueError(
+            f"{where}(mesh={mesh!r}): it needs a mesh whose axes are among {', '.join(AXES)}. Make one with "
+            "jfed.mesh.make(shape, names)."
+        )
     sizes = dict(mesh.shape)
     for name in ("tensor", "sequence"):  # over "expert" a model without experts has other examples
         if sizes.get(name, 1) > 1 and name not in model.axes:
             raise ValueError(
-                f"{where}(mesh with an axis {name!r} of {sizes[name]}): the model's axes are {model.axes}; leave it "
-                "out, or say so in `Layered.axes` where the model's functions use it."
+                f"{where}(mesh with an axis {name!r} of {sizes[name]}): the model cannot be split along this axis, "
+                f"since the model's axes are {model.axes}. Remove the axis from the mesh, or add it to `Layered.axes` "
+                "if the model's functions do use it."
             )
     model.check(sizes)
     needed = sizes.get("pipe", 1) * chunks
     if model.layers % needed:
         raise ValueError(
-            f"{where}(layers={model.layers}): the mesh's axis 'pipe' has {sizes.get('pipe', 1)} devices of {chunks} "
-            f"chunks, which must divide the layers; take a multiple of {needed}, or another mesh."
+            f"{where}(layers={model.layers}): the mesh's axis 'pipe' has {sizes.get('pipe', 1)} devices with {chunks} "
+            f"stages each, and the layers cannot be split evenly over these stages. Use a multiple of {needed} layers, "
+            "or change the size of that axis."
         )
 
     def split(params: Tree) -> Parts:
@@ -81,7 +86,10 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
     def parts_fn(params: Tree) -> Parts:
         parts = split(params)
         if odd := unlike(parts, shapes):
-            raise ValueError(f"{where}: init was given params with {odd}; give those of model.init.")
+            raise ValueError(
+                f"{where}: init was given params with {odd}, so they do not match the model. Give it params like those "
+                "that model.init returns."
+            )
         return placed(parts, specs, mesh)
 
     axes = axes_in(mesh)
@@ -106,20 +114,25 @@ def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule 
     stages = dict(getattr(mesh, "shape", {})).get("pipe")
     if stages is None:
         if schedule is not None:
-            raise ValueError(f"{where}(schedule=...): the mesh has no axis 'pipe'; leave it out, or add the axis.")
+            raise ValueError(
+                f"{where}(schedule=...): a schedule is for pipeline parallelism, but the mesh has no axis 'pipe'. "
+                "Leave out schedule=, or add that axis to the mesh."
+            )
         return None
     schedule = one_f_one_b if schedule is None else schedule
     if not isinstance(schedule, Schedule):
         if not callable(schedule):
             raise ValueError(
-                f"{where}(schedule={schedule!r}): give a function (stages, microbatches) such as gpipe, or a table."
+                f"{where}(schedule={schedule!r}): this is not a pipeline schedule. Give a Schedule, or a function "
+                "(stages, microbatches) that makes one, such as parallel.schedules.gpipe."
             )
         schedule = schedule(stages, microbatches)
     check(schedule)
     if (schedule.op.shape[1], schedule.microbatches) != (stages, microbatches):
         raise ValueError(
-            f"{where}(schedule=...): the table is of {schedule.op.shape[1]} devices and {schedule.microbatches} "
-            f"microbatches; the mesh's axis 'pipe' has {stages} devices, and microbatches={microbatches}."
+            f"{where}(schedule=...): the schedule is for {schedule.op.shape[1]} devices and {schedule.microbatches} "
+            f"microbatches, but the mesh's axis 'pipe' has {stages} devices and microbatches={microbatches}. Make the "
+            f"schedule for {stages} devices and {microbatches} microbatches."
         )
     return schedule
 
@@ -137,8 +150,8 @@ def _one_loss_each(where: str, functions: Functions) -> Functions:
         length = jax.tree.leaves(batch)[0].shape[0]
         if len(losses) != length:
             raise ValueError(
-                f"{where}(model=...): its `leave` returned shape {jnp.shape(losses)} for {length} examples; return "
-                "one loss an example."
+                f"{where}(model=...): the model's function `leave` returned shape {jnp.shape(losses)} for {length} "
+                "examples. Let it return one loss per example."
             )
         return losses if losses.ndim == 1 else jnp.sum(wide(losses).reshape(length, -1), axis=1)
 
@@ -147,8 +160,11 @@ def _one_loss_each(where: str, functions: Functions) -> Functions:
 
 def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
     """PartitionSpecs of a batch [B, ...], or [B, T, ...] if tokens are split; a `ValueError` if it cannot be split."""
-    devices = f"the mesh's axes {placing.batch_axes} have {placing.holders} devices, which times {microbatches}"
-    check_length(where, batch, placing.holders * microbatches, f"{devices} microbatches must divide it")
+    devices = (
+        f"the mesh's axes {placing.batch_axes} have {placing.holders} devices, and each divides its share of the batch "
+        f"into {microbatches}"
+    )
+    check_length(where, batch, placing.holders * microbatches, f"{devices} equal microbatches")
     for length in {x.shape[1] for x in jax.tree.leaves(batch) if x.ndim > 1}:
         divides(where, placing.mesh.shape, "sequence", tokens=length)
     tokens = ("sequence",) if "sequence" in placing.mesh.shape else ()
@@ -242,10 +258,10 @@ def _specs(specs: Parts, shapes: Parts, sizes: dict[str, int], n: int) -> Parts:
 def unlike(tree: Tree, shapes: Tree) -> str | None:
     """Words for the first difference between a tree and its expected shapes; None if there is none."""
     if jax.tree.structure(tree) != jax.tree.structure(shapes):  # type: ignore[operator]
-        return "another structure"
+        return "a different tree structure"
     for (path, x), want in zip(jax.tree_util.tree_leaves_with_path(tree), jax.tree.leaves(shapes), strict=True):
         if jnp.shape(x) != want.shape:
-            return f"{jax.tree_util.keystr(path)} of shape {jnp.shape(x)} in place of {want.shape}"
+            return f"{jax.tree_util.keystr(path)} of shape {jnp.shape(x)} instead of {want.shape}"
     return None
 
 

@@ -73,7 +73,10 @@ def split_model(
     if specs is None:
         _, specs = planned("split_model", mesh, model, batch, loss)
     elif any(x is not None for x in (model, batch, loss)):
-        raise ValueError("split_model: give either specs, or model and batch.")
+        raise ValueError(
+            "split_model: specs= cannot be combined with model=, batch= or loss=. Give only specs= to split the model "
+            "by hand, or model= and batch= to split it automatically."
+        )
     _known(specs, mesh, "split_model")
 
     def specs_of(state: Tree) -> Tree:
@@ -88,8 +91,9 @@ def split_model(
         )
         if have != want:
             raise ValueError(
-                f"split_model(params={dict(want)}): the method's own model is {dict(have)}, so specs of the one do not "
-                "say how the other is split; use a method that trains one model of the shapes it is given."
+                f"split_model(params={dict(want)}): the method's own model is {dict(have)}, which differs from params, "
+                "so the partition specs of params do not apply to it. Use a method that trains one model with the "
+                "shapes of params, such as fedavg."
             )
         return started(algorithm.init, params, specs_of, mesh)
 
@@ -148,7 +152,10 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
     """
     axes = _known(specs, mesh, "on_parts")
     if not axes:
-        raise ValueError(f"on_parts(specs={specs}): names no axis of {mesh.axis_names}; a loss of wholes needs none.")
+        raise ValueError(
+            f"on_parts(specs={specs}): these specs name no axis of the mesh {mesh.axis_names}, so no parameter is "
+            "split. Name an axis in a PartitionSpec, or use the loss directly, without on_parts."
+        )
     each = P(tuple(axes))  # residuals differ between devices, and are stacked
 
     def mapped(f, in_specs, out_specs):
@@ -192,8 +199,8 @@ def _not_differentiated(f: Callable) -> Callable:
 
     def refuse(*_):
         raise ValueError(
-            "on_parts(loss): is differentiated once, in reverse and by params; for anything else give the compiler a "
-            "loss of whole params, without on_parts."
+            "on_parts(loss): this loss can only be differentiated once, in reverse mode and with respect to params. "
+            "For other derivatives, use an ordinary loss of the full params, without on_parts."
         )
 
     guarded = jax.custom_vjp(f)
@@ -212,10 +219,16 @@ def _known(specs: Tree, mesh: Mesh, where: str) -> list[str]:
     named = set()
     for spec in jax.tree.leaves(specs):
         if not isinstance(spec, P):
-            raise ValueError(f"{where}(specs=...): holds {spec!r}; every leaf must be a jax.sharding.PartitionSpec.")
+            raise ValueError(
+                f"{where}(specs=...): specs contains {spec!r}, which is not a partition spec. Make every leaf a "
+                "jax.sharding.PartitionSpec."
+            )
         named |= {axis for axes in axes_of(spec) for axis in axes}
     for axis in sorted(named - set(mesh.axis_names)):
-        raise ValueError(f"{where}(specs=...): names axis {axis!r}, the mesh has {mesh.axis_names}; use one of them.")
+        raise ValueError(
+            f"{where}(specs=...): a spec names the axis {axis!r}, but the mesh has only the axes {mesh.axis_names}. "
+            "Use one of these names."
+        )
     return [axis for axis in mesh.axis_names if axis in named]
 
 
@@ -223,16 +236,23 @@ def _fits(params: Tree, specs: Tree, mesh: Mesh) -> None:
     """Raises a `ValueError` if specs do not fit params."""
     ours, theirs = jax.tree.structure(specs), jax.tree.structure(params)
     if ours != theirs:
-        raise ValueError(f"specs={ours}: must be a tree like params, {theirs}; give every leaf a PartitionSpec.")
+        raise ValueError(
+            f"specs={ours}: specs must be a tree like params, whose structure is {theirs}. Give one PartitionSpec for "
+            "each array of params."
+        )
     leaves = jax.tree.leaves(specs)
     for (path, x), spec in zip(jax.tree.leaves_with_path(params), leaves, strict=True):
         name, shape = f"params{jax.tree_util.keystr(path)}", np.shape(x)
         if len(spec) > len(shape):
-            raise ValueError(f"{name} of shape {shape}: its {spec} is for {len(spec)} axes; leave the last out.")
+            raise ValueError(
+                f"{name} of shape {shape}: its spec {spec} has {len(spec)} entries, but the array has only "
+                f"{len(shape)} dimensions. Shorten the spec to one entry per dimension."
+            )
         for i, axes in enumerate(axes_of(spec)):
             n = math.prod(mesh.shape[axis] for axis in axes)
             if shape[i] % n:
                 raise ValueError(
-                    f"{name} of shape {shape}: the mesh's {' x '.join(map(repr, axes))} has {n} devices, which must "
-                    f"divide dimension {i}, {shape[i]}; take {-(-shape[i] // n) * n}, or another mesh."
+                    f"{name} of shape {shape}: dimension {i} has size {shape[i]}, which cannot be split evenly over "
+                    f"the {n} devices of the mesh axis {' x '.join(map(repr, axes))}. Change that size to "
+                    f"{-(-shape[i] // n) * n}, or change the mesh."
                 )

@@ -171,23 +171,28 @@ def on_mesh(
     ()
     """
     where = "on_mesh"
-    _validate.at_least_one(where, "microbatches", microbatches, "one takes the batch at once")
+    _validate.at_least_one(where, "microbatches", microbatches, "use 1 to process the whole batch at once")
     optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
     all_reduce = _workers.all_reduce_of(where, all_reduce)
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked, gather_once=gather_once)
     _validate.flags(where, gradient_norm=gradient_norm)
-    _validate.has_value(where, "memory", memory, "Give a number of bytes, by which the stages are cut")
+    _validate.has_value(
+        where, "memory", memory, "Give the bytes that each device may use as a Python number, such as 8e9"
+    )
     if _validate.is_concrete(fill) and (np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu"):
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
     table = _placement.table(where, mesh, schedule, microbatches)
     if not hasattr(model, "functions"):
         _validate.parts(where, model=model)
         if stacked:
-            raise ValueError(f"{where}(stacked=True): only a parallel.Layered has stacked blocks. Leave it out.")
+            raise ValueError(
+                f"{where}(stacked=True): this option works only for a model with stacked blocks, and only a "
+                "parallel.Layered has these. Leave out stacked=."
+            )
         if taken := jax.sharding.get_abstract_mesh().manual_axes:
             raise ValueError(
-                f"{where}(model): only a parallel.Layered trains inside a shard_map, here over {taken}. Call it "
-                "outside that map, or take jax.vmap in place of the map."
+                f"{where}(model): only a parallel.Layered model can train inside a shard_map, and this call is inside "
+                f"one over {taken}. Call on_mesh outside that shard_map, or replace the shard_map with jax.vmap."
             )
         request = plan.Request(
             params=training.shapes_of(jax.eval_shape(model.init, jax.random.key(0))),
@@ -212,10 +217,16 @@ def on_mesh(
         return training.algorithm(request)
     of_plan = {"cuts": cuts, "splits": splits, "memory": memory, "gather_once": gather_once or None}
     if gradient_norm:
-        raise ValueError(f"{where}(gradient_norm=True): a parallel.Layered does not report it. Leave it out.")
+        raise ValueError(
+            f"{where}(gradient_norm=True): the gradient norm cannot be reported for a parallel.Layered model. Leave "
+            "out gradient_norm=."
+        )
     for name, value in {"loss": loss, "batch": batch, **of_plan}.items():
         if value is not None:
-            raise ValueError(f"{where}({name}=...): a parallel.Layered has its own loss and plan. Leave it out.")
+            raise ValueError(
+                f"{where}({name}=...): this argument does not apply to a parallel.Layered model, which defines its own "
+                f"loss and how it is split. Leave out {name}=."
+            )
     model = cast(Layered, model)
     placing = _placement.of(
         where, model, mesh, chunks=1 if table is None else table.chunks, fully_sharded=fully_sharded

@@ -76,11 +76,19 @@ def pipedream(
     ()
     """
     where = "pipedream"
-    _validate.at_least_one(where, "microbatches", microbatches, "each is a step")
+    _validate.at_least_one(
+        where,
+        "microbatches",
+        microbatches,
+        "give the number of microbatches per batch, each of which makes one optimizer step",
+    )
     optimizer = _optimizer.transform_of(where, "optimizer", optimizer)
     _validate.flags(where, recompute=recompute)
     if "pipe" not in getattr(mesh, "axis_names", ()):
-        raise ValueError(f"{where}(mesh={mesh!r}): there must be an axis 'pipe'; without one, on_mesh trains.")
+        raise ValueError(
+            f"{where}(mesh={mesh!r}): there must be an axis 'pipe' in the mesh, along which the stages are placed. Add "
+            "that axis, or use parallel.on_mesh to train without a pipeline."
+        )
     placing = _placement.of(where, model, mesh, chunks=1, fully_sharded=False)
     table = fused(one_f_one_b(mesh.shape["pipe"], microbatches))
     _check_optimizer(where, optimizer, model, placing.shapes)
@@ -129,21 +137,28 @@ def _check_optimizer(
 ) -> None:
     """Raises a `ValueError` if an optimizer treats parts of the model differently from the parameters on one device."""
     params = jax.eval_shape(model.init, jax.random.key(0))
-    check_elementwise(where, "optimizer", optimizer, params, "take one such as optax.adam, or on_mesh, which takes any")
+    check_elementwise(
+        where,
+        "optimizer",
+        optimizer,
+        params,
+        "Use an elementwise optimizer such as optax.adam, or use parallel.on_mesh, which accepts any optimizer",
+    )
     places = places_of(model, params, parts)
     if places is None:
         return
     if any(len(slots) > 1 for slots in places.slots):
         raise ValueError(
-            f"{where}(model=...): a parameter is used in two places, which would learn apart from each other; give "
-            "each its own, or take on_mesh."
+            f"{where}(model=...): a parameter is used in two places (as with tied embeddings), and pipedream would "
+            "update its two copies separately. Untie the parameter, or use parallel.on_mesh."
         )
     of_params, of_parts = treatments(optimizer, params, parts)
     for found, source in zip(of_parts, places.sources, strict=True):
         if any(of_params[k] != found for k in (source if isinstance(source, list) else [source])):
             raise ValueError(
-                f"{where}(optimizer=...): treats parameters by their names or axes, which differ in a pipeline; "
-                "leave out its mask, or take on_mesh."
+                f"{where}(optimizer=...): the optimizer treats parameters by their names or axes (as a mask does), but "
+                "pipedream rearranges them into stages, which changes both. Remove the optimizer's mask, or use "
+                "parallel.on_mesh."
             )
 
 

@@ -28,7 +28,10 @@ def predict_on_mesh(model: Layered, *, mesh: Mesh) -> Callable[[Tree, Tree], jax
     placing = _placement.of("predict_on_mesh", model, mesh, chunks=1, fully_sharded=False)
     functions, stages = placing.functions, dict(mesh.shape).get("pipe", 1)
     if (head := model.predict) is None:
-        raise ValueError("predict_on_mesh(model): it has no `predict`; take parallel.published(model).")
+        raise ValueError(
+            "predict_on_mesh(model): this Layered model has no `predict` function to compute logits. Set its "
+            "`predict`, or use a model from parallel.published(model), which has one."
+        )
 
     def on_each_device(parts: Parts, x: Tree) -> jax.Array:
         def own_blocks(h: Tree) -> Tree:

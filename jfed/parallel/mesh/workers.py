@@ -43,16 +43,22 @@ def islands(
     if params is None and specs is None:
         params, specs = planned("islands", mesh, model, batch, loss)
     elif any(x is not None for x in (model, batch, loss)):
-        raise ValueError("islands: give either params and specs, or model and batch.")
+        raise ValueError(
+            "islands: params= and specs= cannot be combined with model=, batch= or loss=. Give params= and specs= to "
+            "split the model by hand, or model= and batch= to split it automatically."
+        )
     if jax.tree.structure(params) != jax.tree.structure(specs):  # type: ignore[operator]
-        raise ValueError("islands(specs): give a PartitionSpec for each array of params, as by jax.tree.map.")
+        raise ValueError(
+            "islands(specs): specs and params must have the same tree structure. Give both, with one PartitionSpec for "
+            "each array of params (jax.tree.map over params makes such a tree)."
+        )
     mesh = _explicit.free(mesh)
     inside = {name for spec in jax.tree.leaves(specs) for names in axes_of(spec) for name in names}
     between = tuple(name for name in mesh.axis_names if name not in inside)
     if not between or inside - set(mesh.axis_names):
         raise ValueError(
-            f"islands(specs that name {sorted(inside)}): the mesh has the axes {mesh.axis_names}; name some of them, "
-            "and leave one for the workers."
+            f"islands(specs that name {sorted(inside)}): the specs may only name axes of the mesh {mesh.axis_names}, "
+            "and the workers need an axis of their own. Name only axes of the mesh, and leave at least one axis unused."
         )
     count = math.prod(mesh.shape[name] for name in between)
     shapes = jax.eval_shape(lambda: params)

@@ -105,14 +105,14 @@ def _check_batch(batch: Tree, schedule: Schedule, axis_name: str) -> None:
     devices, lengths = schedule.op.shape[1], {jnp.shape(x)[:1] for x in jax.tree.leaves(batch)}
     if lax.axis_size(axis_name) != devices:
         raise ValueError(
-            f"pipeline.run(schedule): it is for {devices} devices, and the axis {axis_name!r} has "
-            f"{lax.axis_size(axis_name)}. Make the schedule for as many."
+            f"pipeline.run(schedule): the schedule is for {devices} devices, but the axis {axis_name!r} has "
+            f"{lax.axis_size(axis_name)}. Make the schedule for {lax.axis_size(axis_name)} devices."
         )
     if lengths not in ({(schedule.microbatches,)}, {(schedule.microbatches,), (1,)}, set()):  # all read a single row
         raise ValueError(
-            f"pipeline.run(schedule): it has {schedule.microbatches} microbatches, and the leaves of the batch begin "
-            f"with the lengths {sorted(n for length in lengths for n in length)}. Reshape each to "
-            f"[{schedule.microbatches}, examples, ...]."
+            f"pipeline.run(schedule): the schedule has {schedule.microbatches} microbatches, but the arrays of the "
+            f"batch have first dimensions of size {sorted(n for length in lengths for n in length)}. Reshape each "
+            f"array to [{schedule.microbatches}, examples, ...]."
         )
 
 
@@ -244,7 +244,10 @@ def _traced(functions: Functions, parts: Parts, batch: Tree, devices: int, recom
 
     sample = jax.eval_shape(lambda: functions.enter(parts.enter, batch))
     if any(not jnp.issubdtype(x.dtype, jnp.floating) for x in jax.tree.leaves(sample)):
-        raise ValueError(f"pipeline: {sample} passes between blocks; it has gradients, so all of it must be floating.")
+        raise ValueError(
+            f"pipeline: the model passes {sample} between its blocks, and gradients flow back through it, so all of it "
+            "must be floating-point. Let the model's `enter` return only float arrays."
+        )
     chunk = jax.eval_shape(lambda: _chunk(parts, 0))
     if devices > 1:
         _refuse_permutes(functions.enter, parts.enter, batch)
@@ -265,8 +268,9 @@ def _refuse_permutes(f: Callable, *given: Any) -> None:
     """Rejects models with permutes: those of XLA:CPU wait for all devices, some of which run another operation."""
     if "ppermute" in bodies.primitives(jax.make_jaxpr(f)(*given).jaxpr):
         raise ValueError(
-            "pipeline: the model sends by permutes (ring or zigzag attention, overlap=True), and while it does other "
-            "stages run something else, so messages would get lost; take all_to_all_attention, or overlap=False."
+            "pipeline: the model communicates with ppermute (as ring attention, zigzag attention and overlap=True do), "
+            "and such messages would get lost while other stages run other operations. Use "
+            "sequence_attention=all_to_all_attention and overlap=False."
         )
 
 

@@ -65,8 +65,9 @@ class Local(NamedTuple):
             steps = jnp.asarray(self.completed(round))
             if steps.shape != (self.team.count,) or not jnp.issubdtype(steps.dtype, jnp.integer):
                 raise ValueError(
-                    f"{self.where}(completed=...): it returned {steps.dtype}{list(steps.shape)}; return a whole number "
-                    f"of steps for each of the {self.team.count} workers."
+                    f"{self.where}(completed=...): the function returned {steps.dtype}{list(steps.shape)}. It must "
+                    f"return an integer array with the number of completed steps for each of the {self.team.count} "
+                    "workers."
                 )
             steps = steps.clip(0, self.steps)
         return Turn(own_key, wire_key, round, steps)
@@ -126,9 +127,12 @@ def checked(
 ) -> Local:
     """Checks the arguments; the outer optimizer is by default that of DiLoCo's paper."""
     team = _workers.of(where, workers)
-    _validate.at_least_one(where, "steps", steps, "it is the number of local steps, H")
+    _validate.at_least_one(where, "steps", steps, "give the number of local steps per round (H in the DiLoCo paper)")
     if completed is not None and not callable(completed):
-        raise ValueError(f"{where}(completed={_validate.shown(completed)}): give a function, lambda round: steps [n].")
+        raise ValueError(
+            f"{where}(completed={_validate.shown(completed)}): it must be a function. Give one that takes the round "
+            "number and returns an integer array with the steps that each worker completes."
+        )
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
     checked_inner, checked_outer = (
         statistics.beside(_optimizer.transform_of(where, name, given))

@@ -43,8 +43,9 @@ def total_of(where: str, loss: Callable) -> Callable[..., tuple[jax.Array, jax.A
         values = [jnp.asarray(x) for x in (found if pair else [found])]
         if any(x.shape not in ((), length) for x in values):
             raise ValueError(
-                f"{where}: the loss returned shape {' and '.join(str(x.shape) for x in values)} for a batch with "
-                f"leading axis {length}; it must return one value an example, or their mean, or a pair (total, count)."
+                f"{where}: the loss returned shape {' and '.join(str(x.shape) for x in values)} for a batch whose "
+                f"leading axis has shape {length}. Let it return one value per example, or their mean, or a pair "
+                "(total, count)."
             )
         if not pair:
             return jnp.mean(wide(values[0])), None
@@ -98,10 +99,10 @@ def check_parts(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
     if influence_each_other(loss, params, batch, key):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(loss=...): its examples influence each other, or it is no mean over them, so {parts} parts of a "
-            "batch do not have the gradient of the whole",
-            "Return a pair (total, count), such as the sum over tokens and their number, or set separate=True to "
-            "make each part a batch of its own",
+            f"{where}(loss=...): in this loss the examples influence each other, or it is not a plain mean over them, "
+            f"so splitting a batch into {parts} parts changes its gradient",
+            "Let the loss return a pair (total, count), such as the sum over tokens and their number, or set "
+            "separate=True to treat each part as a batch of its own",
         )
     else:
         refuse_sum(where, loss, params, batch, key, parts)
@@ -116,9 +117,10 @@ def check_mean(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
     if is_one_number and not has_running(params) and influence_each_other(loss, params, batch, key):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}(loss=...): it is no mean over its examples, so {parts} microbatches do not have the gradient of "
-            "the whole batch",
-            "Return a pair (total, count), such as the sum over tokens and their number, or one loss for each example",
+            f"{where}(loss=...): this loss is not a plain mean over its examples, so splitting a batch into {parts} "
+            "microbatches changes its gradient",
+            "Let the loss return one value per example, or a pair (total, count), such as the sum over tokens and "
+            "their number",
         )
 
 
@@ -141,8 +143,8 @@ def refuse_sum(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
         return
     if one_number and influence_each_other(doubled, params, batch, key):
         raise ValueError(
-            f"{where}(loss=...): returns a sum over examples, but {parts} parts of it would be averaged; return one "
-            "value an example, or their mean."
+            f"{where}(loss=...): the loss returns a sum over examples, but the losses of {parts} parts of a batch are "
+            "averaged, so the gradient would be too small. Let it return one value per example, or their mean."
         )
 
 
@@ -151,7 +153,7 @@ def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, pa
     if parts > 1 and influence_each_other(f, params, batch):
         messages.warn(
             messages.DoubtfulTraining,
-            f"{where}: in its {name} examples influence each other, so {parts} parts of a batch do not have the "
-            "gradient of the whole",
-            "Treat each example by itself, as layer normalisation does",
+            f"{where}: in the function {name}, the examples influence each other (as in batch normalisation), so "
+            f"splitting a batch into {parts} parts changes its gradient",
+            "Compute each example independently of the others, as layer normalisation does",
         )

@@ -56,7 +56,9 @@ def of(where: str, workers: Mesh | int | Workers) -> Workers:
     if isinstance(workers, Mesh | AbstractMesh):  # the latter, for programs that are only counted
         names = workers.axis_names
         return Workers(workers.size, names[0] if len(names) == 1 else tuple(names), workers)
-    _validate.at_least_one(where, "workers", workers, "or give a mesh, such as jfed.mesh.make()")
+    _validate.at_least_one(
+        where, "workers", workers, "give the number of workers to simulate, or give a mesh, such as jfed.mesh.make()"
+    )
     return Workers(workers, "workers", None)
 
 
@@ -155,15 +157,23 @@ def check_length(where: str, batch: Tree, parts: int, why: str) -> None:
     """Raises a `ValueError` unless all leaves are [B, ...], and B is a multiple of `parts`, as `why` explains."""
     lengths: set[Any] = {jnp.shape(x)[0] if jnp.ndim(x) else None for x in jax.tree.leaves(batch)}
     if len(lengths) != 1 or None in lengths:
-        raise ValueError(f"{where}(batch with leaves of lengths {lengths}): give leaves [B, ...] of one length B.")
+        raise ValueError(
+            f"{where}(batch with leaves of lengths {lengths}): all arrays of a batch must have the same first "
+            "dimension. Give every array one row per example."
+        )
     (length,) = lengths
     if length % parts or not length:
-        raise ValueError(f"{where}(batch of {length}): {why}; take a multiple of {parts}.")
+        raise ValueError(f"{where}(batch of {length}): {why}. Use a batch size that is a multiple of {parts}.")
 
 
 def split_batch(where: str, workers: Workers, batch: Tree, parts: int, what: str) -> Tree:
     """Splits a batch [B, ...] over workers: [n, parts, B / (n parts), ...]."""
-    check_length(where, batch, workers.count * parts, f"{workers.count} workers times {parts} {what} must divide it")
+    check_length(
+        where,
+        batch,
+        workers.count * parts,
+        f"the batch is divided into equal parts for {workers.count} workers times {parts} {what}",
+    )
     return jax.tree.map(lambda x: x.reshape(workers.count, parts, -1, *x.shape[1:]), batch)
 
 
@@ -171,7 +181,7 @@ def in_microbatches(
     where: str, workers: Workers, loss: Callable, spread: Callable, accumulate: int, separate: bool
 ) -> Callable:
     """The round `(state, batch, key)` of a step from `stepping` that takes a worker's microbatches [m, b, ...]."""
-    _validate.at_least_one(where, "accumulate", accumulate, "1 takes a worker's share at once")
+    _validate.at_least_one(where, "accumulate", accumulate, "use 1 for no gradient accumulation")
     _validate.flags(where, separate=separate)
 
     @_reverse.calling
@@ -203,13 +213,15 @@ def mean(
     compressor, exact = _marks.of(all_reduce).compresses or (None, None)
     if uplink is not None and compressor is not None:
         raise ValueError(
-            f"{where}(all_reduce=..., uplink=...): the all-reduce compresses too. Chain both compressors in the "
-            "uplink, and give an exact all-reduce such as collectives.ring_all_reduce."
+            f"{where}(all_reduce=..., uplink=...): both the uplink and this all-reduce compress, and only one of them "
+            "may. Chain both compressors in the uplink, and give an exact all-reduce such as "
+            "collectives.ring_all_reduce."
         )
     if compressor is not None and workers.sharing > 1:
         raise ValueError(
-            f"{where}(all_reduce=...): it would compress the sum of the {workers.sharing} workers of a device. Give "
-            "its compressor as the uplink, or take no more workers than devices."
+            f"{where}(all_reduce=...): {workers.sharing} workers share each device, so this all-reduce would compress "
+            "their sum instead of each worker's message. Give its compressor as uplink= instead, or use at most one "
+            "worker per device."
         )
     if uplink is not None:
         return _by_uplink(where, workers, all_reduce, uplink)
@@ -257,7 +269,8 @@ def _by_all_reduce(workers: Workers, all_reduce: Callable) -> Mean:
 def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink: Any) -> Mean:
     if not isinstance(uplink, optax.GradientTransformation):
         raise ValueError(
-            f"{where}(uplink={uplink!r}): give a link of jfed.compress, such as error_feedback(top_k(.01))."
+            f"{where}(uplink={uplink!r}): this is not a compressor. Give a compressor of jfed.compress, such as "
+            "error_feedback(top_k(0.01))."
         )
     if workers.sharing > 1:
         uplink = _with_mean_over_all(uplink)
@@ -326,8 +339,8 @@ def all_reduce_of(where: str, all_reduce: Any) -> Callable:
     all_reduce = lax.psum if all_reduce is None else all_reduce
     if getattr(all_reduce, "func", all_reduce) is dedicated_servers_all_reduce:
         raise ValueError(
-            f"{where}(all_reduce=dedicated_servers_all_reduce): its servers hold no data, and here all workers do; "
-            "take sharded_servers_all_reduce."
+            f"{where}(all_reduce=dedicated_servers_all_reduce): this all-reduce reserves some devices as servers "
+            "without data, but here every device trains on data. Use sharded_servers_all_reduce instead."
         )
     return _own.for_trees(where, all_reduce)
 

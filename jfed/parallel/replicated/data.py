@@ -195,7 +195,10 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
 def _rows(words: jax.Array, batch_size: int, size: Any, t: jax.Array) -> jax.Array:
     """The numbers of the examples in batch t, among `size` of them."""
     if size < batch_size:
-        raise ValueError(f"batches(batch_size={batch_size}): there are {size} examples; take at most as many.")
+        raise ValueError(
+            f"batches(batch_size={batch_size}): there are {size} examples in the data, too few for one batch. Use a "
+            f"batch_size of at most {size}."
+        )
     first = jnp.asarray(t, jnp.uint32) * batch_size  # wraps after 2^32 examples
     epoch = first // size
     place = (first - epoch * size).astype(jnp.int32) + jnp.arange(batch_size)

@@ -153,7 +153,7 @@ def sparseloco(
     Returns:
       An `Algorithm` whose round takes H local steps on a batch, and one outer step.
     """
-    _validate.has_value("sparseloco", "fraction", fraction, "Give a number, such as 1 / 32")
+    _validate.has_value("sparseloco", "fraction", fraction, "Give a Python number, such as 1 / 32")
     sparse = optax.chain(compress.top_k(fraction, block=(64, 64)), compress.bin_means(2))
     return diloco(loss, outer=optax.sgd(outer_rate), uplink=compress.error_feedback(sparse, decay=decay), **options)
 
@@ -190,7 +190,10 @@ def muloco(
             lambda path, x: "muon" if x.ndim == 2 and is_hidden(tree.name_of(path)) else "adamw", params
         )
         if "muon" not in jax.tree.leaves(found):
-            raise ValueError("muloco(is_hidden): it selects no matrix; name the hidden layers by their paths.")
+            raise ValueError(
+                "muloco(is_hidden): it selects no matrix of the model, so Muon would train nothing. Give is_hidden= a "
+                "function that returns True for the paths of hidden layers, such as lambda path: 'dense' in path."
+            )
         return found
 
     muon = optax.contrib.muon(learning_rate, weight_decay=weight_decay, consistent_rms=0.2)

@@ -89,12 +89,18 @@ def streaming_diloco(
     """
     where = "streaming_diloco"
     local = _local.checked(where, loss, inner, outer, workers, steps, completed)
-    _validate.at_least_one(where, "fragments", fragments, "the paper has one for every three blocks")
-    _validate.whole_number(where, "delay", delay, "the paper takes 1 or 5")
+    _validate.at_least_one(
+        where, "fragments", fragments, "the paper uses one fragment for every three transformer blocks"
+    )
+    _validate.whole_number(where, "delay", delay, "the paper uses a delay of 1 or 5 steps")
     if fragments * max(delay, 1) > steps:
-        raise ValueError(f"{where}(fragments={fragments}, delay={delay}): {steps} steps are too few for them in turn.")
+        raise ValueError(
+            f"{where}(fragments={fragments}, delay={delay}): the {steps} steps of a round are too few to send the "
+            f"fragments one after another, which takes {fragments * max(delay, 1)} steps. Raise steps, or lower "
+            "fragments or delay."
+        )
     alpha = 0.5 * (delay > 0) if mixing is None else mixing
-    _validate.within(where, "mixing", alpha, 0.0, 1.0, "the paper takes 0.5")
+    _validate.within(where, "mixing", alpha, 0.0, 1.0, "the paper uses 0.5")
     mean = _workers.mean(where, local.team, all_reduce, uplink)
 
     def number_of(path: tuple) -> int:
@@ -108,8 +114,9 @@ def streaming_diloco(
     def init_fn(params: Tree) -> StreamingState:
         if (used := {number_of(path) for path, _ in jax.tree.leaves_with_path(params)}) != set(range(fragments)):
             raise ValueError(
-                f"{where}(fragments={fragments}): the arrays are in the fragments {sorted(used)}, and each of 0 to "
-                f"{fragments - 1} needs some; take fewer fragments, or give fragment_of."
+                f"{where}(fragments={fragments}): each fragment from 0 to {fragments - 1} needs some parameters, but "
+                f"the parameters were assigned to the fragments {sorted(used)}. Use fewer fragments, or give "
+                "fragment_of=, a function from a parameter's path to its fragment."
             )
         params = _workers.placed(local.team, params)
         models, states, links = _workers.each(

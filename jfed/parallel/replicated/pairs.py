@@ -136,7 +136,7 @@ def partners(workers: int, round: jax.Array | int, *, seed: int = 0) -> jax.Arra
     >>> print(found[found])
     [0 1 2 3]
     """
-    _validate.at_least_one("partners", "workers", workers, "it is the number of workers")
+    _validate.at_least_one("partners", "workers", workers, "give the number of workers, such as 8")
     return jnp.asarray(_matchings(workers))[_drawn(workers, round, seed)]
 
 

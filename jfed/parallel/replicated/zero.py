@@ -175,10 +175,11 @@ def _zero(
     for name, value in (("reduce_scatter", reduce_scatter), ("all_gather", all_gather)):
         if value is not None and not callable(value):
             raise ValueError(
-                f"{where}({name}={value!r}): give a function (x, axis_name), as jfed.collectives.ring_{name}."
+                f"{where}({name}={value!r}): it must be a function of (x, axis_name). Give one such as "
+                f"jfed.collectives.ring_{name}."
             )
     if clip_norm is not None:
-        _validate.positive(where, "clip_norm", clip_norm, "1 is usual; None clips nothing")
+        _validate.positive(where, "clip_norm", clip_norm, "use 1.0, which is usual, or None for no gradient clipping")
     _validate.flags(where, gradient_norm=gradient_norm)
     reduce_scatter = _reduce_scatter if reduce_scatter is None else reduce_scatter
     all_gather = _all_gather if all_gather is None else all_gather

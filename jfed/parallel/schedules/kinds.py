@@ -107,11 +107,14 @@ def interleaved(devices: int, microbatches: int, chunks: int) -> Schedule:
     _sizes("interleaved", devices, microbatches)
     _validate.at_least_one("interleaved", "chunks", chunks, "2 is usual")
     if chunks == 1:
-        raise ValueError("interleaved(chunks=1): chunks must be at least 2; one_f_one_b is the schedule of one.")
+        raise ValueError(
+            "interleaved(chunks=1): an interleaved schedule needs at least 2 chunks per device. Use chunks=2, or use "
+            "the schedule one_f_one_b for a single chunk."
+        )
     if microbatches % devices:
         raise ValueError(
-            f"interleaved(microbatches={microbatches}): the {devices} devices must divide microbatches; "
-            f"take {-(-microbatches // devices) * devices}."
+            f"interleaved(microbatches={microbatches}): microbatches must be a multiple of the {devices} devices. Use "
+            f"microbatches={-(-microbatches // devices) * devices}."
         )
     groups = range(0, microbatches, devices)
     in_turn = [(c, first + i) for first in groups for c in range(chunks) for i in range(devices)]
@@ -165,8 +168,8 @@ def fused(schedule: Schedule) -> Schedule:
 
 
 def _sizes(where: str, devices: int, microbatches: int) -> None:
-    _validate.at_least_one(where, "devices", devices, "give those along the mesh's axis")
-    _validate.at_least_one(where, "microbatches", microbatches, "4 a device are a good start")
+    _validate.at_least_one(where, "devices", devices, "give the number of devices along the mesh's axis 'pipe'")
+    _validate.at_least_one(where, "microbatches", microbatches, "a good start is 4 microbatches per device")
 
 
 def _gradients(chunk: int, microbatch: int) -> list[tuple]:

@@ -56,16 +56,17 @@ def from_orders(orders: Iterable[Iterable[tuple]], *, chunks: int, microbatches:
      [0 1 0 0 2 0]
      [0 0 1 2 0 0]]
     """
-    _validate.at_least_one("from_orders", "chunks", chunks, "1 is a stage a device")
-    _validate.at_least_one("from_orders", "microbatches", microbatches, "4 a device are a good start")
+    _validate.at_least_one("from_orders", "chunks", chunks, "use 1 for one pipeline stage per device")
+    _validate.at_least_one("from_orders", "microbatches", microbatches, "a good start is 4 microbatches per device")
     listed = [[tuple(entry) for entry in order] for order in orders]
     for r, order in enumerate(listed):
         for k, entry in enumerate(order):
             whole = len(entry) == 3 and all(isinstance(number, int | np.integer) for number in entry)
             if not (whole and entry[0] in DOES and 0 <= entry[1] < chunks and 0 <= entry[2] < microbatches):
                 raise ValueError(
-                    f"from_orders(orders[{r}][{k}]={entry}): must be (op, chunk, microbatch) with op 1 to 4, chunk "
-                    f"below {chunks}, microbatch below {microbatches}; see the module's constants."
+                    f"from_orders(orders[{r}][{k}]={entry}): each entry must be (op, chunk, microbatch) with op 1 to "
+                    f"4, chunk below {chunks} and microbatch below {microbatches}. For op, use FORWARD, BACKWARD, "
+                    "INPUT_GRADIENT or WEIGHT_GRADIENT of parallel.schedules."
                 )
     starts, _ = _timed(listed, chunks, [1] * len(NAMES), 0)
     ticks = 1 + max((start for of_device in starts for start in of_device), default=-1)
@@ -97,7 +98,10 @@ def from_table(op: Sequence, chunk: Sequence, microbatch: Sequence, *, chunks: i
     tables = dict(zip(Schedule._fields, map(np.asarray, (op, chunk, microbatch)), strict=False))
     for name, table in tables.items():
         if not np.issubdtype(table.dtype, np.integer):
-            raise ValueError(f"from_table({name}: {table.dtype}): needs whole numbers [T, p]; give integers.")
+            raise ValueError(
+                f"from_table({name}: {table.dtype}): this table must contain integers. Give an integer array of shape "
+                "[ticks, devices]."
+            )
     if len({table.shape for table in tables.values()}) == 1:
         tables = {name: np.where(tables["op"] == IDLE, 0, table) for name, table in tables.items()}
     schedule = Schedule._make([*(table.astype(np.int32) for table in tables.values()), chunks, microbatches])
@@ -128,40 +132,58 @@ def check(schedule: Schedule) -> None:
         for result in DOES[op]:
             before = at.setdefault((result, chunk * p + r, i), t)
             if before != t:
-                raise ValueError(f"{_at(schedule, t, r)}: that is done at tick {before}; drop one of them.")
+                raise ValueError(
+                    f"{_at(schedule, t, r)}: this operation is already done at tick {before}. Remove one of the two "
+                    "entries from the schedule."
+                )
     results = DOES[FORWARD] + DOES[BACKWARD]
     for result, stage, i in itertools.product(results, range(stages), range(schedule.microbatches)):
         if (result, stage, i) not in at:
             what = f"{NAMES[result]} of chunk {stage // p}, microbatch {i}"
-            raise ValueError(f"schedule(microbatch={i}): device {stage % p} never does {what}; give it a tick.")
+            raise ValueError(
+                f"schedule(microbatch={i}): device {stage % p} never does {what}, so the schedule is incomplete. Add "
+                "that operation to the schedule."
+            )
     for (t, r), (op, chunk, i) in zip(cells, ops, strict=True):
         for need in _needs(op, chunk * p + r, i, stages):
             if at[need] >= t:
                 chunk, device = divmod(need[1], p)
                 raise ValueError(
-                    f"{_at(schedule, t, r)}: needs {NAMES[need[0]]} of chunk {chunk} on device {device} in a tick "
-                    f"before, which is in tick {at[need]}; put it in a later tick than that."
+                    f"{_at(schedule, t, r)}: this operation needs {NAMES[need[0]]} of chunk {chunk} on device {device} "
+                    f"to be finished, but that runs only at tick {at[need]}. Move this operation to a tick after "
+                    f"{at[need]}."
                 )
 
 
 def _check_table(schedule: Schedule) -> None:
     """Checks types, shapes and ranges of a table."""
-    _validate.at_least_one("schedule", "chunks", schedule.chunks, "1 is a stage a device")
-    _validate.at_least_one("schedule", "microbatches", schedule.microbatches, "4 a device are a good start")
+    _validate.at_least_one("schedule", "chunks", schedule.chunks, "use 1 for one pipeline stage per device")
+    _validate.at_least_one(
+        "schedule", "microbatches", schedule.microbatches, "a good start is 4 microbatches per device"
+    )
     limits = (len(NAMES), schedule.chunks, schedule.microbatches)
     for name, table, limit in zip(Schedule._fields, schedule, limits, strict=False):
         what = f"{table.dtype} {list(table.shape)}" if isinstance(table, np.ndarray) else type(table).__name__
         if not isinstance(table, np.ndarray) or table.dtype != np.int32 or table.ndim != 2 or not table.size:
-            raise ValueError(f"schedule({name}: {what}): must be a numpy array [ticks, p] of int32; see from_table.")
+            raise ValueError(
+                f"schedule({name}: {what}): {name} must be a numpy array of int32 with shape [ticks, devices], and not "
+                "be empty. Make the schedule with schedules.from_table, which converts lists and other integer types."
+            )
         if table.shape != schedule.op.shape:
-            raise ValueError(f"schedule({name}: {what}): op has shape {list(schedule.op.shape)}; give equal shapes.")
+            raise ValueError(
+                f"schedule({name}: {what}): this table differs in shape from the table op, which has shape "
+                f"{list(schedule.op.shape)}. Give op, chunk and microbatch equal shapes."
+            )
         wrong = np.argwhere((table < 0) | (table >= limit))
         if not wrong.size and name != "op":
             wrong, limit = np.argwhere((schedule.op == IDLE) & (table != 0)), 1
         if wrong.size:
             t, r = wrong[0]
             where = f"schedule({name}[{t}, {r}]={table[t, r]})"
-            raise ValueError(f"{where}: tick {t} of device {r}, {_named(schedule, t, r)}, must have 0 to {limit - 1}.")
+            raise ValueError(
+                f"{where}: the entry for tick {t} of device {r} ({_named(schedule, t, r)}) is out of range. Set {name} "
+                f"there to a number from 0 to {limit - 1}."
+            )
 
 
 def _at(schedule: Schedule, tick: int, device: int) -> str:
@@ -216,15 +238,16 @@ def predict(
     """
     passes = {"forward": forward, "input_gradient": input_gradient, "weight_gradient": weight_gradient}
     for name, value in passes.items():
-        _validate.positive("predict", name, value, "give seconds")
+        _validate.positive("predict", name, value, "give a duration in seconds")
     for name, value in {"recompute": recompute, "message": message}.items():
-        _validate.at_least_zero("predict", name, value, "give seconds")
+        _validate.at_least_zero("predict", name, value, "give a duration in seconds")
     check(schedule)
     op, p = schedule.op, schedule.op.shape[1]
     slow = np.ones(p) if slowness is None else np.asarray(slowness, float)
     if slow.shape != (p,) or not np.all(np.isfinite(slow) & (slow > 0)):
         raise ValueError(
-            f"predict(slowness={_validate.shown(slowness, str)}): give {p} numbers above 0, one for each device."
+            f"predict(slowness={_validate.shown(slowness, str)}): it needs one finite factor above 0 for each device "
+            f"of the schedule. Give a list of {p} such numbers."
         )
     backward = input_gradient + weight_gradient
     lasts = np.array([0.0, forward, backward + recompute, input_gradient + recompute, weight_gradient])
@@ -275,9 +298,10 @@ def _timed(
             done, stage, _ = next(need for need in _needs(op, c * p + r, i, chunks * p) if need not in ends)
             there = any(done in DOES[other] and (d, j) == (stage // p, i) for other, d, j in orders[stage % p])
             raise ValueError(
-                f"from_orders(orders[{r}]): device {r} waits for ever to do {NAMES[op]} of chunk {c}, microbatch {i}: "
-                f"it needs {NAMES[done]} of chunk {stage // p} on device {stage % p}; "
-                f"{'move that up, or this down' if there else 'put that in'}."
+                f"from_orders(orders[{r}]): device {r} waits for ever to do {NAMES[op]} of chunk {c}, microbatch {i}, "
+                f"because it needs {NAMES[done]} of chunk {stage // p} on device {stage % p} first. "
+                f"{'Move the needed operation earlier in' if there else 'Add the needed operation to'} "
+                f"orders[{stage % p}]."
             )
     return starts, ends
 

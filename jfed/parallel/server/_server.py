@@ -52,11 +52,12 @@ def parts_of(
     buffer: int,
 ) -> Parts:
     """Checks the transforms of a server."""
-    _validate.at_least_one(where, "buffer", buffer, "1 steps at every gradient")
+    _validate.at_least_one(where, "buffer", buffer, "use 1 to update the model after every gradient")
     correction = optax.identity() if correction is None else correction
     if not isinstance(correction, optax.GradientTransformation):
         raise ValueError(
-            f"{where}(correction={correction!r}): give an optax transform, such as scale_by_age(), or None."
+            f"{where}(correction={correction!r}): it must be an optax transform that corrects stale gradients. Give "
+            "one such as scale_by_age(), or None for no correction."
         )
     return Parts(
         statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer)),
@@ -68,7 +69,7 @@ def parts_of(
 def check_bound(where: str, bound: int | None) -> None:
     """Raises a `ValueError` unless `bound` is None or a whole number of at least 0."""
     if bound is not None:
-        _validate.whole_number(where, "bound", bound, "0 is lockstep, and None no bound")
+        _validate.whole_number(where, "bound", bound, "use 0 for synchronous training, or None for unbounded staleness")
 
 
 def start(parts: Parts, params: Tree, workers: int) -> Server:

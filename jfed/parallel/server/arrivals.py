@@ -87,8 +87,8 @@ def simulated(duration: Duration, bound: int | None = None) -> Arrivals:
     """
     if not callable(duration):
         raise ValueError(
-            f"simulated(duration={duration!r}): give a function (key, cohort) -> seconds [C], such as "
-            "jfed.availability.lognormal(1.0)."
+            f"simulated(duration={duration!r}): it must be a function (key, cohort) that returns the seconds that each "
+            "worker needs. Give one such as jfed.availability.lognormal(1.0)."
         )
     _server.check_bound("simulated", bound)
 
@@ -107,7 +107,8 @@ def simulated(duration: Duration, bound: int | None = None) -> Arrivals:
         first = durations(jnp.zeros(workers, jnp.int32), jnp.zeros((), jnp.uint32))
         if _validate.is_concrete(first) and not np.all(np.isfinite(first)):
             raise ValueError(
-                f"simulated(duration): it says {np.asarray(first)} s for {workers} workers; give each a finite number."
+                f"simulated(duration): the function returned {np.asarray(first)} seconds for the {workers} workers, "
+                "and some of these are not finite. Let it return a finite number of seconds for every worker."
             )
         nothing = jnp.zeros(workers, jnp.int32)
         return _Queue(jnp.zeros(workers), nothing, nothing.astype(bool))
@@ -147,11 +148,15 @@ def recorded(trace: Trace) -> Arrivals:
     n = fetched.shape[-1]
     if worker.ndim != 1 or not worker.size or fetched.shape != (*worker.shape, n) or seconds.shape != worker.shape:
         raise ValueError(
-            f"recorded(trace of shapes {worker.shape}, {fetched.shape}, {seconds.shape}): they must be [T], [T, n] and "
-            "[T], T at least 1; take the fields of one run's metrics."
+            f"recorded(trace of shapes {worker.shape}, {fetched.shape}, {seconds.shape}): worker, fetched and seconds "
+            "must have the shapes [T], [T, n] and [T], for T >= 1 events and n workers. Use these three fields from "
+            "the metrics of one run."
         )
     if worker.min() < 0 or worker.max() >= n:
-        raise ValueError(f"recorded(trace): workers {worker.min()} to {worker.max()} must lie in [0, {n}).")
+        raise ValueError(
+            f"recorded(trace): trace.worker contains ids from {worker.min()} to {worker.max()}, but trace.fetched has "
+            f"columns only for the workers 0 to {n - 1}. Use both fields from the same run."
+        )
     for one in range(n):
         sends = np.flatnonzero(worker == one)
         fetches = np.cumsum(np.append(0, fetched[:, one]))[sends]  # before it sends
@@ -159,13 +164,14 @@ def recorded(trace: Trace) -> Arrivals:
         if again.size:
             raise ValueError(
                 f"recorded(trace): worker {one} sends at event {sends[again[0] + 1]} and has not fetched since it sent "
-                f"at {sends[again[0]]}; take all events of one run."
+                f"at {sends[again[0]]}, but a worker must fetch the model between two gradients. Give the complete "
+                "trace of a single run."
             )
     events = Event(worker.astype(np.int32), fetched.astype(bool), seconds.astype(np.float32))
 
     def init_fn(workers: int) -> Tree:
         if workers != n:
-            raise ValueError(f"asynchronous(workers={workers}): the trace is of {n} workers; give that number.")
+            raise ValueError(f"asynchronous(workers={workers}): the recorded trace has {n} workers. Use workers={n}.")
         return ()
 
     def next_fn(queue: Tree, sent: jax.Array, seed: jax.Array, t: jax.Array) -> tuple[Tree, Event]:
@@ -177,8 +183,8 @@ def recorded(trace: Trace) -> Arrivals:
 
 def trace(arrivals: Arrivals, *, workers: int, key: jax.Array, length: int) -> Trace:
     """The first `length` arrivals of a run (`jfed.run`) with this key, without training."""
-    _validate.at_least_one("trace", "workers", workers, "a run has at least one")
-    _validate.at_least_one("trace", "length", length, "it counts gradients")
+    _validate.at_least_one("trace", "workers", workers, "give the number of workers in the run")
+    _validate.at_least_one("trace", "length", length, "give the number of gradients to record")
     queue = arrivals.init(workers)
 
     @jax.jit

@@ -107,7 +107,7 @@ def asynchronous(
     0.0 1 1 0.0
     -0.25 0 1 1.0
     """
-    _validate.at_least_one("asynchronous", "workers", workers, "one is plain descent")
+    _validate.at_least_one("asynchronous", "workers", workers, "give the number of workers to simulate, such as 8")
     parts = _server.parts_of("asynchronous", optimizer, correction, buffer)
     gradient_of = _server.gradient_of("asynchronous", loss, batch)
     arrivals.init(workers)
@@ -198,7 +198,7 @@ def delay_compensation(strength: float) -> optax.GradientTransformationExtraArgs
     >>> print(correct.update(jnp.array(4.0), correct.init(w), w, stale=w_stale)[0])
     12.0
     """
-    _validate.at_least_zero("delay_compensation", "strength", strength, "0 corrects nothing")
+    _validate.at_least_zero("delay_compensation", "strength", strength, "use 0 for no delay compensation")
 
     def update_fn(gradient: Tree, state: Tree, params: Tree, *, stale: Tree, **extra: Any) -> tuple[Tree, Tree]:
         del extra
@@ -228,7 +228,7 @@ def adaptive_delay_compensation(
     >>> print(correct.update(jnp.array(4.0), correct.init(w), w, stale=w_stale)[0])
     6.0
     """
-    _validate.at_least_zero("adaptive_delay_compensation", "strength", strength, "0 corrects nothing")
+    _validate.at_least_zero("adaptive_delay_compensation", "strength", strength, "use 0 for no delay compensation")
     _validate.within("adaptive_delay_compensation", "decay", decay, 0.0, 1.0, "a good start is 0.95")
     _validate.positive("adaptive_delay_compensation", "eps", eps, "a good start is 1e-7")
 

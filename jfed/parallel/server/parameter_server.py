@@ -103,13 +103,13 @@ def run_server(
     >>> worker.join()
     """
     where = "run_server"
-    _validate.at_least_one(where, "workers", workers, "they are numbered from 0")
-    _validate.at_least_one(where, "rounds", rounds, "it counts gradients")
+    _validate.at_least_one(where, "workers", workers, "give the number of worker processes that will join")
+    _validate.at_least_one(where, "rounds", rounds, "give the total number of gradients that the server should receive")
     parts = _server.parts_of(where, optimizer, correction, buffer)
     if rounds % buffer:
         raise ValueError(
-            f"{where}(rounds={rounds}, buffer={buffer}): the last {rounds % buffer} gradients would make no step; take "
-            f"rounds={rounds + buffer - rounds % buffer}."
+            f"{where}(rounds={rounds}, buffer={buffer}): rounds must be a multiple of buffer, or the last "
+            f"{rounds % buffer} gradients would never be applied. Use rounds={rounds + buffer - rounds % buffer}."
         )
     _server.check_bound(where, bound)
     _check(where, address, authkey, timeout)
@@ -159,7 +159,10 @@ def run_worker(
     """
     where = f"run_worker(address={address!r}, worker={worker!r})"
     if not _validate.is_whole(worker) or worker >= 2**31:
-        raise ValueError(f"{where}: worker must be a whole number of at least 0, below the server's n.")
+        raise ValueError(
+            f"{where}: worker must be a whole number of at least 0. Number the workers 0, 1, 2, ..., below the "
+            "workers= of run_server."
+        )
     _check("run_worker", address, authkey, timeout)
     params, examples = mesh.onto(params, None), jax.tree.map(jnp.asarray, examples)
     gradient_fn = jax.jit(_cpu.with_kernels(_server.gradient_of("run_worker", loss, batch)))
@@ -178,8 +181,8 @@ def run_worker(
             end = line.answer_all(answer)
         except _transport.LOST:
             raise ConnectionError(
-                f"{where}: the server was lost after {count} gradients of this worker; see what it says, and start all "
-                "again."
+                f"{where}: the connection to the server was lost after {count} gradients of this worker. Look for the "
+                "cause in the server's output, then restart the server and all workers."
             ) from None
     if end.kind == _transport.REFUSED:
         raise ConnectionError(f"{where}: {end.text()}")
@@ -295,7 +298,10 @@ class _Session:
         self.lost.append(worker)
         after = f"run_server: worker {worker} {why} after {len(self.events)} of {self._rounds} gradients"
         if not lines:
-            raise ConnectionError(f"{after}, and was the last; see what it says, and start all again.")
+            raise ConnectionError(
+                f"{after}, and was the last worker, so training has stopped. Look for the cause in that worker's "
+                "output, then restart the server and all workers."
+            )
         messages.warn(messages.Notice, after, f"The server is going on with {len(lines)} of {len(self.sent)} workers")
 
 
@@ -306,18 +312,25 @@ def _listen(
 
     def admit(hello: _transport.Message, lines: Mapping[int, _transport.Line]) -> str:
         if hello.number >= workers:
-            return f"the server has workers 0 to {workers - 1}; give one of these numbers."
+            return f"the server has workers 0 to {workers - 1} only. Give run_worker one of these numbers as worker=."
         if hello.number in lines:
-            return f"the server has a worker {hello.number} already; give each a number of its own."
+            return (
+                f"a worker with the number {hello.number} has already joined the server. Give each run_worker a "
+                "different worker=."
+            )
         pairs = itertools.zip_longest(description.splitlines(), bytes(hello.payload).splitlines(), fillvalue=b"nothing")
         differs = next((f"{a.decode()} and not {b.decode()}" for a, b in pairs if a != b), "")
-        return differs and f"the server's params have {differs}; make the same model on both sides."
+        return differs and (
+            f"the server's params differ from this worker's, since the server has {differs}. Build the same model "
+            "on the server and on all workers."
+        )
 
     try:
         door = socket.create_server(address, backlog=workers + 8)
     except OSError as error:
         raise ConnectionError(
-            f"run_server(address={address!r}): cannot listen there ({error}); choose a free port of this machine."
+            f"run_server(address={address!r}): the server cannot listen there ({error}). Give an address of this "
+            "machine with a free port."
         ) from None
     return _transport.Members(
         door,
@@ -337,13 +350,15 @@ def _gather(members: _transport.Members, workers: int, timeout: float) -> None:
             if line.poll():  # a worker sends nothing before the start: it is gone
                 members.drop(worker, line)
                 messages.warn(
-                    messages.Notice, f"run_server: worker {worker} was lost before the start", "It may join again"
+                    messages.Notice,
+                    f"run_server: worker {worker} disconnected before training started",
+                    "The server keeps waiting, so you can start that worker again",
                 )
         if time.monotonic() > deadline:
             missing = sorted(set(range(workers)) - members.lines.keys())
             raise ConnectionError(
-                f"run_server(workers={workers}): workers {missing} did not join within {timeout:g} s; start "
-                "run_worker(...) with those numbers sooner, or raise timeout."
+                f"run_server(workers={workers}): workers {missing} did not join within {timeout:g} s. Start "
+                "run_worker(..., worker=i) for each of these numbers sooner, or raise timeout."
             )
     members.shut()
 
@@ -365,8 +380,8 @@ def _check(where: str, address: tuple[str, int], authkey: bytes, timeout: float)
     fits = isinstance(address, tuple) and len(address) == 2 and isinstance(address[0], str)
     if not fits or not _validate.is_whole(address[1], 1) or address[1] >= 2**16:
         raise ValueError(
-            f"{where}(address={address!r}): address must be a host and a port in [1, 65535]; a good start is "
-            '("127.0.0.1", 5005).'
+            f"{where}(address={address!r}): address must be a tuple (host, port) with a port from 1 to 65535. Use for "
+            "example ('127.0.0.1', 5005)."
         )
     _validate.positive(where, "timeout", timeout, "60 seconds is usual")
     _transport.check_key(where, authkey, 1)
