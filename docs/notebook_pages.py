@@ -68,10 +68,11 @@ def _shown(outputs: Sequence[Any], folder: Path) -> str:
     """A cell's standard output and figures in Markdown. Notes on standard error depend on the machine."""
     printed = "".join(output["text"] for output in outputs if output.get("name") == "stdout").rstrip()
     text = f"\n\n```text\n{printed}\n```" if printed else ""
+    title = printed.partition("\n")[0]  # of the table that a figure goes with
     for output in outputs:
         if "image/png" in output.get("data", {}):
             number = len(list(folder.iterdir())) + 1
             image = Image.open(io.BytesIO(base64.b64decode(output["data"]["image/png"])))
             image.convert("RGB").quantize(256).save(folder / f"{number}.png", optimize=True)
-            text += f"\n\n![Figure {number}, which the code above draws]({folder.name}/{number}.png)"
+            text += f"\n\n![Figure {number}: {title}]({folder.name}/{number}.png)"
     return text

@@ -44,11 +44,14 @@ def with_address(text: str, address: str) -> str:
 
 
 def notebook(path: Path) -> str:
-    """A text as a notebook in JSON, the same each time; it has a badge if the text has an address on GitHub."""
+    """A text as a notebook in JSON, the same each time; an address on GitHub gives it a badge and absolute links."""
     text = path.read_text(encoding="utf-8")
     (address,) = set(ADDRESS.findall(text))
     made = jupytext.reads(text, fmt="py:percent")
     if address.startswith(GITHUB):
+        for cell in made.cells:  # Colab opens a notebook without the files around it
+            if cell.cell_type == "markdown":
+                cell.source = cell.source.replace("](../", f"]({address}/blob/main/")
         made.cells.insert(0, nbformat.v4.new_markdown_cell(badge(address, path.stem)))
     made.metadata = {
         "colab": {"provenance": []},

@@ -17,6 +17,7 @@ URL = ""  # this repository's address
 if importlib.util.find_spec("jfed") is None:
     assert URL, "jfed is not installed; set URL to the address of its repository."
     subprocess.run([sys.executable, "-m", "pip", "install", "-q", f"git+{URL}", "flax>=0.12.10"], check=True)
+assert importlib.util.find_spec("cryptography"), "The topic Privacy needs a package: pip install cryptography"
 
 # %% [markdown]
 # Most topics train one small network on 10,000 images of Fashion-MNIST. A *population* holds the examples of all
@@ -105,8 +106,9 @@ print(report.table("Four types; bytes are those of the busiest device and node",
 
 # %% [markdown]
 # The server of offloading is ahead, since it takes 16 times as many steps in a row. Collaborative learning is tested
-# with the mean of the peers' models. Read on in [Decentralised training](../docs/decentralised.md). The experiment
-# [four_types](../experiments/four_types.py) adds non-IID data, time and energy.
+# with the mean of the peers' models. Read on in [the glossary](../docs/glossary.md#four-types-of-learning) and
+# [Decentralised training](../docs/decentralised.md). The experiment [four_types](../experiments/four_types.py) adds
+# non-IID data, time and energy.
 #
 # ## Data parallelism
 #
@@ -129,9 +131,10 @@ for n in (4, 16):
 print(report.table("MB sent; all nodes together send k n (n - 1), 2 k n and 2 k (n - 1)", rows))
 
 # %% [markdown]
-# **If workers vary in speed, asynchronous updates need less than half the time of synchronous ones, at the price of
-# stale gradients.** A synchronous parameter server waits for all eight workers, and steps by their mean. An
-# asynchronous one steps by each gradient as it arrives, with an eighth of the learning rate. Both take 4,000 gradients.
+# **If workers vary in speed, asynchronous updates need less than half the time of synchronous ones. Their gradients are
+# stale, which here costs no accuracy.** A synchronous parameter server waits for all eight workers, and steps by their
+# mean. An asynchronous one steps by each gradient as it arrives, with an eighth of the learning rate. Both take 4,000
+# gradients.
 
 # %%
 seconds, rows = availability.lognormal(1.0, sigma=1.0), []  # that a worker needs for a gradient
@@ -144,17 +147,18 @@ for name, bound, buffer in (("synchronous", 0, 8), ("asynchronous", None, 1)):
         rounds=4000, every=100, metrics=metrics, examples=test,
     )  # fmt: skip
     clock, curve = np.cumsum(log["seconds"])[99::100], log["evaluation"]["accuracy"]
-    rows.append({"updates": name, "accuracy": curve[-1], "seconds": clock[-1], "staleness": log["staleness"].mean()})
+    row = {"updates": name, "accuracy": curve[-5:].mean(), "seconds": clock[-1]}
+    rows.append(row | {"staleness": log["staleness"].mean()})
     plt.plot(clock, curve, label=name)
-print(report.table("Eight workers", rows))
+print(report.table("Eight workers, mean of the last five tests", rows))
 plt.gca().set(xlabel="simulated seconds", ylabel="test accuracy")
 plt.legend()
 plt.show()
 
 # %% [markdown]
-# Read on in [Many devices](../docs/many_devices.md). The experiments are
-# [data_parallel_costs](../experiments/data_parallel_costs.py), [ring_allreduce](../experiments/ring_allreduce.py) and
-# [sync_vs_async](../experiments/sync_vs_async.py).
+# Read on in [Many devices](../docs/many_devices.md) and [Training on a device mesh](../docs/mesh.md). The experiments
+# are [data_parallel_costs](../experiments/data_parallel_costs.py), [ring_allreduce](../experiments/ring_allreduce.py)
+# and [sync_vs_async](../experiments/sync_vs_async.py).
 #
 # ## Model parallelism
 #
@@ -179,17 +183,17 @@ print(report.table("Thirty steps", rows))
 # pipeline, and `on_mesh` takes these schedules as `schedule=`.
 
 # %%
-pipelines = {"naive": schedules.naive, "GPipe": schedules.gpipe, "1F1B": schedules.one_f_one_b}
-figure, panels = plt.subplots(3, sharex=True)
+pipelines = [("GPipe", schedules.gpipe, 1), ("GPipe", schedules.gpipe, 8), ("1F1B", schedules.one_f_one_b, 8)]
+figure, panels = plt.subplots(3, sharex=True, figsize=(6, 3.6))
 rows = []
-for panel, (name, make) in zip(panels, pipelines.items(), strict=True):
-    schedule = schedules.fused(make(4, 8))
-    cost = schedules.predict(schedule)
-    rows.append({"schedule": name, "idle share": cost.bubble, "microbatches kept": cost.activations.max()})
-    panel.imshow(schedule.op.T, cmap="Blues", aspect="auto", interpolation="nearest")
-    panel.set(ylabel=name, yticks=[])
-print(report.table("Four devices, eight microbatches", rows))
-panel.set(xlim=(-0.5, 63.5), xlabel="tick; devices are idle (white), run forward (light) or backward (dark)")
+for panel, (name, make, m) in zip(panels, pipelines, strict=True):
+    schedule = schedules.fused(make(4, m))
+    cost, row = schedules.predict(schedule), {"schedule": f"{name}, m = {m}", "formula": 3 / (m + 3)}
+    rows.append(row | {"idle share": cost.bubble, "share of the batch kept": cost.activations.max() / m})
+    panel.imshow(schedule.op.T, cmap="Blues", aspect="auto", extent=(0, len(schedule.op) / m, 4.5, 0.5))
+    panel.set(title=row["schedule"], ylabel="device", yticks=[1, 4])
+print(report.table("Four devices", rows))
+panel.set(xlim=(0, 8), xlabel="time; devices are idle (white), run forward (light) or backward (dark)")
 plt.show()
 
 # %% [markdown]
@@ -260,7 +264,7 @@ plt.show()
 # Read on in [Compression](../docs/compression.md). The experiments are
 # [quantization_bits](../experiments/quantization_bits.py),
 # [compression_frontier](../experiments/compression_frontier.py) and [pruning](../experiments/pruning.py), which prunes
-# the model itself.
+# the model itself. [four_types](../experiments/four_types.py) offloads compressed images.
 #
 # ## A federated round
 #
@@ -291,11 +295,11 @@ owners = {
 }
 rows = []
 for name, owner in owners.items():
-    clients = data.by_owner(train, owner)
+    population = data.by_owner(train, owner)
     state, log = run.scan_rounds(
-        fedavg, ten, clients, fedavg.init(params), key, rounds=60, every=1, metrics=metrics, examples=test
+        fedavg, ten, population, fedavg.init(params), key, rounds=60, every=1, metrics=metrics, examples=test
     )
-    curve, sizes = log["evaluation"]["accuracy"], f"{clients.size.min()} to {clients.size.max()}"
+    curve, sizes = log["evaluation"]["accuracy"], f"{population.size.min()} to {population.size.max()}"
     rows.append({"data": name, "images of a client": sizes, "accuracy": curve[-10:].mean()})
     plt.plot(range(1, 61), curve, label=name)
 print(report.table("FedAvg, mean of the last ten rounds", rows))
@@ -306,10 +310,11 @@ plt.show()
 # %% [markdown]
 # With imbalance the curve is higher and less steady, since large clients take more local steps and have more weight.
 #
-# **If nine of ten clients are stragglers, FedProx beats FedAvg.** FedAvg drops the stragglers. FedProx averages their
-# partial work, and pulls every client towards the global model. The clients are still those with non-IID data.
+# **If nine of ten clients are stragglers, keeping their partial work, as FedProx does, beats dropping them, as FedAvg
+# does.** FedProx also pulls every client towards the global model. The clients are those with non-IID data.
 
 # %%
+clients = data.by_owner(train, owners["non-IID"])
 long_work = local.sgd(loss, optax.sgd(0.05), batch_size=20, epochs=5)
 sampler = sampling.uniform(10, steps=long_work.steps)
 stragglers = {
@@ -345,32 +350,37 @@ for name, method in methods.items():
 print(report.table("Test accuracy of each client", rows))
 
 # %% [markdown]
-# **Per-FedAvg finds a model that, after one local step, serves a client better than FedAvg's shared model.** The 100
+# **After the small local step for which it trains, Per-FedAvg's model serves a client better than FedAvg's.** The 100
 # clients with non-IID data each hold out a fifth of their images.
 
 # %%
 kept, held_out = data.split(clients, 0.8, key=key)
 rows = []
-for name, method in {"FedAvg": fedavg, "Per-FedAvg": algorithms.perfedavg(work, alpha=0.05)}.items():
+for name, method in {"FedAvg": fedavg, "Per-FedAvg": algorithms.perfedavg(work, alpha=0.01)}.items():
     state, _ = run.scan_rounds(method, ten, kept, method.init(params), key, rounds=100)
-    shared = run.evaluate_clients(metrics, method.params(state), held_out, pooled=True)
-    adapted = run.evaluate_adapted(metrics, work, method.params(state), kept, held_out, key, steps=1, pooled=True)
-    rows.append({"method": name, "shared model": shared["accuracy"], "after a local step": adapted["accuracy"]})
+    shared = method.params(state)
+    rows.append({"method": name, "no step": run.evaluate_clients(metrics, shared, held_out, pooled=True)["accuracy"]})
+    for rate in (0.01, 0.05):
+        step = local.sgd(loss, optax.sgd(rate), batch_size=20)
+        adapted = run.evaluate_adapted(metrics, step, shared, kept, held_out, key, steps=1, pooled=True)
+        rows[-1][f"a step of {rate}"] = adapted["accuracy"]
 print(report.table("Accuracy on the clients' own images", rows))
 
 # %% [markdown]
-# This shows less than the paper: FedAvg's model is at least as good after the same step, and Per-FedAvg's is of no use
-# without it. Read on in [One round](../docs/one_round.md) and [Data sets and non-IID partitions](../docs/data.md). The
-# experiments are [fedavg_mnist](../experiments/fedavg_mnist.py), [imbalance](../experiments/imbalance.py),
+# FedAvg catches up with a larger step, and without a step its model is far better. Read on in
+# [One round](../docs/one_round.md), [Methods](../docs/methods.md#federated) and
+# [Data sets and non-IID partitions](../docs/data.md). The experiments are
+# [fedavg_mnist](../experiments/fedavg_mnist.py), [imbalance](../experiments/imbalance.py),
 # [fedprox_stragglers](../experiments/fedprox_stragglers.py), [fairness_qfedavg](../experiments/fairness_qfedavg.py) and
 # [personalisation](../experiments/personalisation.py).
 #
 # ## Phones, hospitals and streams
 #
-# **Of 100,000 devices, few are charging and on WiFi at any time, most of them at night, and these suffice to train.**
-# Each simulated phone has ten images, which other phones have too, and its own speed and links. The server invites 65
-# available phones, and takes the first 50 updates. The clock also meters the energy, for which an
-# image costs as much computing as in MobileNetV2.
+# **Of 100,000 devices, those that are charging and on WiFi suffice to train, and communication takes about as much
+# energy as computing.** `systems.charging` assumes that most phones charge at night. Each simulated phone has ten
+# images, which other phones have too, and its own speed and bandwidth. The server invites 65 available phones, and
+# takes the first 50 updates. `systems.clocked` simulates time and energy; an image costs as much computing as in
+# MobileNetV2. Communication is the phones' radios and the network between them and the server.
 
 # %%
 phones = core.Population(train, start=jnp.arange(100_000) % 1000 * 10, size=jnp.full(100_000, 10))
@@ -382,8 +392,9 @@ state, log = run.scan_rounds(method, everyone, phones, method.init(params), key,
 hours = jnp.arange(24.0)
 available = jax.jit(jax.vmap(charging_on_wifi, (None, 0)))(jnp.arange(100_000), 3600 * hours).sum(1)
 joules = systems.total(log["joules"])
-row = {"at 3:00": int(available[3]), "at 15:00": int(available[15]), "kJ": sum(joules.values()) / 1000}
-row |= {"minutes": log["seconds"].sum() / 60, "accuracy": run.evaluate(metrics, method.params(state), test)["accuracy"]}
+row = {"at 3:00": int(available[3]), "at 15:00": int(available[15]), "minutes": log["seconds"].sum() / 60}
+row |= {"computing, kJ": joules["computing"] / 1000, "communication, kJ": (joules["radio"] + joules["network"]) / 1000}
+row |= {"accuracy": run.evaluate(metrics, method.params(state), test)["accuracy"]}
 print(report.table("Available phones, and 100 rounds from midnight", [{"phones": "100,000"} | row]))
 figure, (left, right) = plt.subplots(1, 2, figsize=(7, 2.6))
 left.bar(hours, available)
@@ -393,7 +404,7 @@ right.set(xlabel="simulated energy, kJ")
 plt.show()
 
 # %% [markdown]
-# **Four hospitals that train together get a model that is better, on the patients of all four, than the mean
+# **Four hospitals that train together get a model that is better, on the patients of all four, than any
 # hospital's own.** These are real records of heart disease, and the hospitals' patients differ.
 
 # %%
@@ -407,11 +418,16 @@ joint, _ = run.scan_rounds(together, sites, patients, together.init(risk.init(ke
 
 trained = {name: alone.personal(own, i) for i, name in enumerate(hospitals)}
 trained["all, by FedAvg"] = together.params(joint)
-risk_metrics = models.metrics(risk)
-rows = [{"trained at": name} | run.evaluate(risk_metrics, one, new_patients.examples) for name, one in trained.items()]
-print(report.table("Tested on the patients of all hospitals", rows))
+risk_metrics, rows = models.metrics(risk), []
+for name, one in trained.items():
+    at_each = dict(zip(hospitals, run.evaluate_clients(risk_metrics, one, new_patients)["accuracy"], strict=True))
+    at_all = run.evaluate(risk_metrics, one, new_patients.examples)["accuracy"]
+    rows.append({"trained at": name} | at_each | {"all": at_all})
+print(report.table("Accuracy on the new patients of each hospital", rows))
 
 # %% [markdown]
+# On its own patients, each hospital's model is about as good as the common one.
+#
 # **When data drift, online learning keeps most of the accuracy that a frozen model loses.** Twenty cameras get 25 new
 # images in each period, and remember no others. From period 8 on they tilt by five degrees a period, and one copy of
 # the model is frozen. Both models are tested on a period's images before any training on them.
@@ -436,12 +452,14 @@ for t in range(20):
 rows = [{"model": name, "period 7": curve[7], "period 19": curve[19]} for name, curve in curves.items()]
 print(report.table("Accuracy on new images", rows))
 plt.plot(np.transpose(list(curves.values())), label=list(curves))
+plt.axvline(8, color="gray", linestyle=":", label="drift begins")
 plt.gca().set(xlabel="period", ylabel="accuracy on new images", xticks=range(0, 20, 2))
 plt.legend()
 plt.show()
 
 # %% [markdown]
-# Read on in [Cross-device learning](../docs/cross_device.md), [Deployment](../docs/deployment.md) and
+# `run.compare(..., online="1d")` does all this for a table with a column of times. Read on in
+# [Cross-device learning](../docs/cross_device.md), [Deployment](../docs/deployment.md) and
 # [Online learning](../docs/online.md). The experiments are [time_to_accuracy](../experiments/time_to_accuracy.py),
 # [carbon](../experiments/carbon.py), [contributions](../experiments/contributions.py) of the hospitals, and
 # [online_learning](../experiments/online_learning.py) on real data that drift.
@@ -458,14 +476,14 @@ layer = jax.vmap(jax.grad(lambda params, batch: loss(params, batch).mean()), (No
 gradients = np.concatenate([layer["kernel"], layer["bias"][:, None]], axis=1)
 integers = np.round(gradients * 2**20).astype(np.int32).reshape(20, -1).view(np.uint32)
 masked = {}
-secure = privacy.secagg.secure_sum(lambda i: integers[i], 20, observe=masked.__setitem__)
+secure = privacy.secagg.secure_sum(lambda i: integers[i], 20, observe=lambda i, sent: masked.update({i: sent}))
 encrypted, total = (one.view(np.int32).reshape(785, 32) / 2**20 for one in (masked[0], secure.total))
 
 seen = {"plain gradient": gradients[0], "encrypted": encrypted, "average of 20": total / 20}
 found = {name: privacy.attacks.input_of(one[:-1], one[-1]).clip(0, 1) for name, one in seen.items()}
-image = train["x"][0].ravel()
-rows = [{"the server sees": name, "error of a pixel": abs(x - image).mean()} for name, x in found.items()]
-print(report.table("Recovering the first client's image", rows))
+image, guesses = train["x"][0].ravel(), {"nothing, and guesses the mean image": test["x"].mean(0).ravel()} | found
+rows = [{"the server sees": name, "error of a pixel": abs(x - image).mean()} for name, x in guesses.items()]
+print(report.table("Recovering the first client's image", rows), "\n")
 mean = gradients.mean(0)
 row = {"clients": "20", "largest number": abs(mean).max(), "largest error": abs(total / 20 - mean).max()}
 print(report.table("The decrypted average", [row]))
@@ -500,19 +518,21 @@ guesses = {"the most frequent word": counts[1:].max() / counts.sum(), "the phone
 print(report.table("The next word", [{"guess": name, "accuracy": value} for name, value in guesses.items()]))
 
 # %% [markdown]
-# So short a run stays below a bigram model, which [a longer one](../docs/results/systems.md#next-words-on-phones)
-# beats.
+# [A longer run](../docs/results/systems.md#next-words-on-phones) also beats a bigram model.
 #
-# **Where labels take work, an auction gives the incentive to ask for their true cost.** A server with a budget of 20
-# buys labels from 100 clients. One client, whose cost is 0.4, tries other bids.
+# **Where labels take work, an auction gives clients the incentive to bid their true cost: no false bid earns more, and
+# some earn less.** A server with a budget of 20 buys labels from 100 clients. One of them tries three bids, once with a
+# cost of 0.4 and once with a cost of 0.9.
 
 # %%
-costs = jnp.exp(0.7 * jax.random.normal(key, (100,))).at[0].set(0.4)
+costs = jnp.exp(0.7 * jax.random.normal(key, (100,)))
 auction, rows = jax.jit(incentives.proportional_share(20.0)), []
-for bid in (0.1, 0.4, 0.5, 1.0):
+for bid in (0.1, 0.4, 0.9):
     bought = auction(costs.at[0].set(bid), jnp.ones(100))
-    row = {"bid": str(bid), "its profit": bought.payments[0] - 0.4 * bought.chosen[0]}
-    rows.append(row | {"clients bought": bought.chosen.sum(), "paid to all": bought.payments.sum()})
+    profits = {f"profit at cost {cost}": bought.payments[0] - cost * bought.chosen[0] for cost in (0.4, 0.9)}
+    rows.append(
+        {"bid": str(bid)} | profits | {"clients bought": bought.chosen.sum(), "paid to all": bought.payments.sum()}
+    )
 print(report.table("An auction for labels", rows))
 
 # %% [markdown]
@@ -539,9 +559,9 @@ probes = {name: run.linear_probe(encode, few, test, num_classes=10, penalty=0.01
 print(report.table("100 labels", [{"features": name, "accuracy": value} for name, value in probes.items()]))
 
 # %% [markdown]
-# They do not beat all 784 pixels, as the features of the full experiment do on MNIST. Read on in
+# Here all 784 pixels still win; on MNIST, the features of the full experiment beat them. Read on in
 # [the results on labels](../docs/results/labels.md) and [Cross-device learning](../docs/cross_device.md). The
-# experiments are [fedavg_shakespeare](../experiments/fedavg_shakespeare.py),
+# experiments are [fedavg_shakespeare](../experiments/fedavg_shakespeare.py), for next characters,
 # [buying_labels](../experiments/buying_labels.py), [without_labels](../experiments/without_labels.py) and
 # [semi_supervised](../experiments/semi_supervised.py).
 #
@@ -580,8 +600,9 @@ for name, members in {"person alone": ["person"], "work alone": ["work"], "verti
 print(report.table("Different columns", rows))
 
 # %% [markdown]
-# **In transfer learning, a party without labels gets a model for its own columns from few people in common.** `work`
-# shares 300 of the 3,000 people whose labels `person` has, and afterwards predicts alone.
+# **In transfer learning, a party without labels gets about as good a model as if it had the labels of the few people in
+# common.** The party "work" knows 300 of the 3,000 people whose labels the party "person" has, and afterwards predicts
+# alone.
 
 # %%
 known = {"source": people["person"][:3000], "target": people["work"][:3000], "y": people["y"][:3000]}
@@ -589,10 +610,16 @@ known["present"] = {"target": np.arange(3000) < 300}
 net = vertical.transfer(networks["person"], networks["work"])
 learnt = local.train(local.sgd(net.loss, optax.adam(1e-3), batch_size=1000, epochs=50), net.init(key), known, key)
 logits = net.apply(learnt, new_people["work"], net.translator(learnt, known["source"], known["y"]))
-row = {"model": "transfer", "auc": vertical.auc(logits[:, 1] - logits[:, 0], new_people["y"])}
-print(report.table("Few people in common; guessing has an AUC of 0.5", [row]))
+rows = [{"model": "transfer", "auc": vertical.auc(logits[:, 1] - logits[:, 0], new_people["y"])}]
+
+net = vertical.split({"work": networks["work"]}, models.mlp(16, 32, 2))
+training = local.sgd(net.loss, optax.adam(1e-3), batch_size=100, epochs=50)
+logits = net.apply(local.train(training, net.init(key), jax.tree.map(lambda x: x[:300], people), key), new_people)
+rows.append({"model": "with 300 labels", "auc": vertical.auc(logits[:, 1] - logits[:, 0], new_people["y"])})
+print(report.table("Few people in common", rows))
 
 # %% [markdown]
-# That is a few points below `work alone` above, which had the labels of all people. Read on in
+# Both are a few points below "work alone" above, which had the labels of all people. Read on in
 # [Vertical and transfer learning](../docs/vertical.md). The experiments are
+# [contributions](../experiments/contributions.py) for horizontal learning,
 # [vertical_adult](../experiments/vertical_adult.py) and [few_in_common](../experiments/few_in_common.py).

@@ -36,6 +36,9 @@ def four_types(table):
     distributed, offloading, federated, collaborative = column(table, "MB to a node")
     assert min(column(table, "accuracy")) > max(0.77, max(column(table, "accuracy")) - 0.08)
     assert distributed > 3 * federated and federated > 3 * offloading > 3 * collaborative
+    assert column(table, "sends") == ["gradients", "images", "models", "models"]
+    gradients, images, models, to_peer = column(table, "MB from a device")
+    assert gradients > 10 * models and models == to_peer > 3 * images
 
 
 def all_reduces(table):
@@ -45,7 +48,7 @@ def all_reduces(table):
 
 def asynchronous_updates(table):
     waiting, stale = table["synchronous"], table["asynchronous"]
-    assert stale["seconds"] < waiting["seconds"] / 2 and stale["accuracy"] > waiting["accuracy"] - 0.05 > 0.65
+    assert stale["seconds"] < waiting["seconds"] / 2 and stale["accuracy"] > waiting["accuracy"] - 0.01 > 0.75
     assert waiting["staleness"] == 0 and stale["staleness"] > 6
 
 
@@ -58,8 +61,8 @@ def splits(table):
 
 
 def pipelines(table):
-    assert column(table, "idle share") == pytest.approx([3 / 4, 3 / 11, 3 / 11], abs=1e-3)
-    assert table["1F1B"]["microbatches kept"] < table["GPipe"]["microbatches kept"]
+    assert column(table, "idle share") == column(table, "formula") == pytest.approx([3 / 4, 3 / 11, 3 / 11], abs=1e-3)
+    assert column(table, "share of the batch kept") == [1, 1, 0.5]
 
 
 def hybrid_parallelism(table):
@@ -100,18 +103,21 @@ def fairness(table):
 
 def personalisation(table):
     plain, meta = table.values()
-    assert meta["after a local step"] > plain["shared model"] + 0.05 and meta["shared model"] < 0.5
-    assert plain["after a local step"] > meta["after a local step"] - 0.02
+    assert meta["a step of 0.01"] > plain["a step of 0.01"] + 0.03
+    assert plain["a step of 0.05"] > meta["a step of 0.01"] - 0.01 and plain["no step"] > meta["no step"] + 0.1
 
 
 def phones(table):
     row = table["100,000"]
-    assert 10 * row["at 15:00"] < row["at 3:00"] < 30_000 and row["accuracy"] > 0.6 and row["kJ"] > 0
+    assert 10 * row["at 15:00"] < row["at 3:00"] < 30_000 and row["accuracy"] > 0.6
+    assert 2 / 3 < row["communication, kJ"] / row["computing, kJ"] < 3 / 2
 
 
 def hospitals(table):
-    *alone, together = column(table, "accuracy")
-    assert len(alone) == 4 and together > sum(alone) / 4 + 0.05
+    *alone, together = column(table, "all")
+    assert len(alone) == 4 and together > max(alone) + 0.02
+    for name in list(table)[:4]:
+        assert table[name][name] == pytest.approx(table["all, by FedAvg"][name], abs=0.05)
 
 
 def online_learning(table):
@@ -121,8 +127,8 @@ def online_learning(table):
 
 
 def recovered_images(table):
-    plain, encrypted, average = column(table, "error of a pixel")
-    assert plain < 0.01 and min(encrypted, average) > 0.1
+    guess, plain, encrypted, average = column(table, "error of a pixel")
+    assert plain < 0.01 and encrypted > guess and average > 0.8 * guess
 
 
 def encrypted_average(table):
@@ -135,13 +141,15 @@ def next_words(table):
 
 
 def incentives(table):
-    assert table["0.4"]["its profit"] == max(column(table, "its profit")) > min(column(table, "its profit")) == 0
+    for cost in ("0.4", "0.9"):
+        profits = column(table, f"profit at cost {cost}")
+        assert table[cost][f"profit at cost {cost}"] == max(profits) > min(profits)
     assert max(column(table, "paid to all")) <= 20
 
 
 def without_labels(table):
     pixels, untrained, simclr = column(table, "accuracy")
-    assert pixels + 0.03 > simclr > untrained + 0.04
+    assert pixels > simclr > untrained + 0.04
 
 
 def horizontal(table):
@@ -155,15 +163,16 @@ def vertical(table):
 
 
 def transfer(table):
-    assert table["transfer"]["auc"] > 0.72
+    transferred, labelled = column(table, "auc")
+    assert transferred > labelled - 0.03 > 0.7
 
 
 CLAIMS = {
     "Four types; bytes are those of the busiest device and node": four_types,
     "MB sent; all nodes together send k n (n - 1), 2 k n and 2 k (n - 1)": all_reduces,
-    "Eight workers": asynchronous_updates,
+    "Eight workers, mean of the last five tests": asynchronous_updates,
     "Thirty steps": splits,
-    "Four devices, eight microbatches": pipelines,
+    "Four devices": pipelines,
     "MB that each of eight workers sends in a step": hybrid_parallelism,
     "One update": compressed_gradients,
     "One image": compressed_data,
@@ -173,7 +182,7 @@ CLAIMS = {
     "Test accuracy of each client": fairness,
     "Accuracy on the clients' own images": personalisation,
     "Available phones, and 100 rounds from midnight": phones,
-    "Tested on the patients of all hospitals": hospitals,
+    "Accuracy on the new patients of each hospital": hospitals,
     "Accuracy on new images": online_learning,
     "Recovering the first client's image": recovered_images,
     "The decrypted average": encrypted_average,
@@ -182,7 +191,7 @@ CLAIMS = {
     "100 labels": without_labels,
     "Different people": horizontal,
     "Different columns": vertical,
-    "Few people in common; guessing has an AUC of 0.5": transfer,
+    "Few people in common": transfer,
 }
 
 
@@ -198,7 +207,7 @@ def test_the_outputs_on_the_page_show_each_claim():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machine", ["cpu", "1xv5e"])
+@pytest.mark.parametrize("machine", ["cpu", "1xv5e", "1xT4"])
 def test_a_run_without_data_files_shows_each_claim(machine, tmp_path, monkeypatch):
     monkeypatch.setenv("JFED_DATA", str(tmp_path))
     check_claims(manual.printed(CODE, tmp_path, machine))
@@ -232,4 +241,4 @@ def test_the_tour_uses_only_names_of_the_reference():
     paths = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute | ast.Name)}
     used = [path for path in paths if re.fullmatch(r"[\w.]+", path) and path.partition(".")[0] in imported]
     assert len(used) > 80 and not [path for path in used if not any(eval(path, imported) is one for one in public)]
-    assert not re.search(r"\._(?!replace\b|_setitem__)", CODE)
+    assert not re.search(r"\._(?!replace\b)", CODE)
