@@ -544,7 +544,7 @@ def test_the_seconds_of_a_run_are_those_of_its_slowest_clients():
 
 def test_a_method_that_tells_its_seconds_is_not_timed_again():
     method = METHOD._replace(round=lambda state, cohort, key: (state, {"seconds": 1.0}))
-    with pytest.raises(ValueError, match="its metrics tell seconds already; give the duration to the method"):
+    with pytest.raises(ValueError, match="already simulates time.*pass the duration to the method"):
         availability.timed(method, availability.exponential(1.0)).round(0, COHORT, KEYS[0])
 
 
@@ -577,7 +577,7 @@ def test_one_client_of_two_thousand_examples_trains_beside_two_thousand_of_one()
         (lambda: availability.partial_work(FULL, 0.5, 0), r"partial_work\(epochs=0\): epochs must be a whole number"),
         (
             lambda: draw(availability.distributed_steps(FULL, lambda key, cohort: jnp.ones(3)), KEYS[:1]),
-            r"draw\): returned shape \(3,\) for a cohort of 12",
+            r"draw\): it returned shape \(3,\) for a cohort of 12",
         ),
         (lambda: availability.available(0, day_and_night, steps=steps), r"available\(cohort_size=0\)"),
         (
@@ -586,7 +586,7 @@ def test_one_client_of_two_thousand_examples_trains_beside_two_thousand_of_one()
         ),
         (
             lambda: draw(availability.available(3, lambda key, ids, t: t == 0, steps=steps), KEYS[:1]),
-            r"is_available\): returned \(\) for 12 clients; return a bool for each",
+            r"is_available\): it returned an array of shape \(\) for 12 clients. Return a boolean array",
         ),
         (lambda: availability.bernoulli(1.5), r"bernoulli\(probability=1.5\): .* in \[0, 1\], or one for each client"),
         (lambda: availability.bernoulli([0.5, np.nan]), r"bernoulli\(probability=float64\[2\]\)"),

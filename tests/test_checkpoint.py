@@ -135,7 +135,7 @@ def test_only_the_latest_two_steps_are_kept(tmp_path):
 def test_nothing_saved_yet_is_none(tmp_path):
     assert checkpoint.latest(tmp_path / "no") is None
     assert checkpoint.latest(tmp_path) is None
-    with pytest.raises(ValueError, match="holds no checkpoint; check the path, or start afresh"):
+    with pytest.raises(ValueError, match="contains no checkpoint. Check the path, or start a new run"):
         checkpoint.restore(tmp_path, ())
 
 
@@ -164,7 +164,7 @@ def test_a_wrong_argument_is_named_and_nothing_is_written(tmp_path, kwargs, matc
     [
         (
             {"w": np.zeros((3, 2), np.float32)},
-            r"has \['w'\] as float32\[2, 3\], the tree to restore has it as float32\[3, 2\]",
+            r"has \['w'\] as float32\[2, 3\], but the tree to restore has it as float32\[3, 2\]",
         ),
         ({"w": np.zeros((2, 3), jnp.bfloat16)}, r"as float32\[2, 3\], .* as bfloat16\[2, 3\]; .* another folder"),
         ({"w": np.zeros((2, 3), np.float32), "b": np.zeros(1)}, r"has no leaf \['b'\]"),
@@ -190,14 +190,14 @@ def test_sums_that_were_saved_in_half_precision_are_restored_in_single(tmp_path)
 
 def test_a_key_of_another_generator_is_refused(tmp_path):
     checkpoint.save(tmp_path, 1, jax.random.key(0))
-    match = r"has tree as key<fry>\[\], the tree to restore has it as key<rbg>\[\]"
+    match = r"has tree as key<fry>\[\], but the tree to restore has it as key<rbg>\[\]"
     refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, jax.random.key(0, impl="rbg")))
 
 
 def test_a_step_that_is_not_there_lists_those_that_are(tmp_path):
     checkpoint.save(tmp_path, 1, ())
     checkpoint.save(tmp_path, 2, ())
-    refuses(tmp_path, r"holds steps \[1, 2\]; choose one", lambda: checkpoint.restore(tmp_path, (), step=9))
+    refuses(tmp_path, r"only for the steps \[1, 2\]\. Choose one", lambda: checkpoint.restore(tmp_path, (), step=9))
 
 
 def test_a_folder_of_something_else_is_refused_and_left_alone(tmp_path):
@@ -207,7 +207,7 @@ def test_a_folder_of_something_else_is_refused_and_left_alone(tmp_path):
         lambda: checkpoint.restore(tmp_path, ()),
         lambda: checkpoint.save(tmp_path, 0, ()),
     ):
-        refuses(tmp_path, r"holds no jfed checkpoint but other files \(holiday.jpg\); choose a new", action)
+        refuses(tmp_path, r"no jfed checkpoint, but has other files \(holiday.jpg\)\. Choose a new", action)
 
 
 def test_a_folder_that_only_has_the_name_of_a_step_is_refused(tmp_path):
@@ -220,7 +220,7 @@ def test_a_checkpoint_of_a_later_format_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "_FORMAT", 4)
     checkpoint.save(tmp_path, 1, ())
     monkeypatch.undo()
-    match = "step 1 has format 4, this jfed reads 1 to 3; use the jfed that wrote it"
+    match = "step 1 has format 4, but .* only formats 1 to 3. Use the version of jfed that wrote"
     refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, ()))
 
 
@@ -269,7 +269,7 @@ def test_no_damage_to_any_file_goes_unnoticed_and_the_intact_step_is_named(tmp_p
     for path in [p for p in (tmp_path / "step_00000002").rglob("*") if p.is_file() and p.stat().st_size]:
         content = path.read_bytes()
         harm(path)
-        match = rf"step 2 has .*{path.name}.*; step 1 is intact: use step=1, or move step_00000002 away\."
+        match = rf"step 2 has .*{path.name}.*; step 1 is intact\. Give step=1, or move step_00000002 out of"
         refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, values))
         path.write_bytes(content)
     assert checkpoint.restore(tmp_path, values)[0] == 2
@@ -279,7 +279,7 @@ def test_no_damage_to_any_file_goes_unnoticed_and_the_intact_step_is_named(tmp_p
 def test_a_swapped_step_is_noticed(tmp_path):
     checkpoint.save(tmp_path, 1, jnp.zeros(2))
     (tmp_path / "step_00000001").rename(tmp_path / "step_00000003")
-    match = "step 3 has a damaged manifest jfed.json; no other step is intact; choose a new folder"
+    match = "step 3 has a damaged manifest jfed.json; no other step is intact. Choose a new folder"
     refuses(tmp_path, match, lambda: checkpoint.restore(tmp_path, jnp.zeros(2)))
 
 

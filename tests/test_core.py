@@ -41,7 +41,7 @@ def test_weights_that_cannot_be_averaged_are_refused(weight):
 
 @pytest.mark.parametrize("ids", [[], [1.7], [[1]]])
 def test_ids_that_are_no_ids_are_refused(ids):
-    with pytest.raises(ValueError, match="one row of at least one integer"):
+    with pytest.raises(ValueError, match="a non-empty 1-D array of integers"):
         make_cohort(POPULATION, ids, steps=steps)
 
 

@@ -85,7 +85,7 @@ def test_amounts_of_one_unit_are_numbers_also_in_the_next_table(cells, decimal, 
 
 @pytest.mark.parametrize("cells", [["$1", "€2"], ["1.200 €", "2.400 €"]])
 def test_amounts_with_two_units_or_two_meanings_are_not(cells):
-    with pytest.warns(messages.DoubtfulData, match="read as words"):
+    with pytest.warns(messages.DoubtfulData, match="read as categories"):
         data.read_table({"a": cells, "y": [0, 1]}, label="y")
 
 

@@ -119,7 +119,9 @@ def test_a_recorded_run_of_clients_on_the_host_has_the_rows_of_one_on_the_device
     problem.close(same, params)
     recorded(tmp_path / "cut", 5, stop_after=1, **host)
     problem.close(recorded(tmp_path / "cut", 5, resume=True, **host)[1], same, tolerance=0)
-    with pytest.raises(ValueError, match=r"record\(streaming=.*: the population is on the device; leave it out"):
+    with pytest.raises(
+        ValueError, match=r"record\(streaming=.*: the population is on the device.* Leave out `streaming`"
+    ):
         recorded(tmp_path / "wrong", 5, streaming={"capacity": 9})
     assert [row["round"] for row in streamed] == [2, 4, 5]
     for ours, theirs in zip(streamed, rows, strict=True):
@@ -380,7 +382,7 @@ def test_finished_cells_are_not_computed_again(tmp_path):
     (tmp_path / "run" / "two" / "summary.json").unlink()
     _, resumed = experiment.over_cells("test", options(out=tmp_path / "run", resume=True), cells)
     assert calls == ["one", "two", "two"] and resumed["one"] == first["one"]
-    with pytest.raises(ValueError, match="each names a folder"):
+    with pytest.raises(ValueError, match="each entry of `cells` names a folder"):
         experiment.over_cells("test", options(out=tmp_path / "new"), {"a/b": dict})
 
 

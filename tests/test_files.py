@@ -76,5 +76,5 @@ def test_a_compressed_file_is_read_up_to_a_limit(tmp_path, monkeypatch):
     (tmp_path / "a").write_bytes(gzip.compress(json.dumps([1, 2, 3]).encode()))
     assert _files.read_json(tmp_path / "a") == [1, 2, 3]
     monkeypatch.setattr(_files, "MOST_UNPACKED", 8)
-    with pytest.raises(ValueError, match="a: it unpacks to more than 8 bytes; unpack it yourself"):
+    with pytest.raises(ValueError, match="a: it unpacks to more than 8 bytes, .*; unpack it yourself"):
         _files.read_json(tmp_path / "a")

@@ -127,7 +127,7 @@ class TestCompression:
         trace(compress.random_k(0.1, scale="none"))
         trace(compress.quantize(2, rounding="nearest"))
         for compressor in (compress.random_k(0.1), compress.quantize(4), compress.qsgd(7)):
-            with pytest.raises(ValueError, match="no contraction"):
+            with pytest.raises(ValueError, match="not a contraction"):
                 trace(compressor)
 
     def test_a_loop_with_error_feedback_descends_as_one_without_compression(self, page):

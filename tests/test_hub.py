@@ -145,7 +145,7 @@ def test_an_adapter_needs_no_config_and_one_file_of_weights_no_shards(hub):
 
 
 def test_errors_tell_a_wrong_name_from_offline_mode(hub, monkeypatch):
-    with pytest.raises(ValueError, match="does not have it.*hf auth login"):
+    with pytest.raises(ValueError, match="huggingface.co does not have this model.*hf auth login"):
         fetched(_hub.SMALL_FILES, "someone/other")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(ValueError, match="HF_HUB_OFFLINE"):
@@ -177,7 +177,7 @@ def test_the_cache_is_searched_in_a_process_that_has_not_used_the_hub(tmp_path):
     code = "from jfed import _hub; _hub.folder('pretrained', 'some/model', ['config.json'], None)"
     env = os.environ | {"HF_HUB_CACHE": str(tmp_path), "HF_HUB_OFFLINE": "1"}
     ran = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True)
-    assert f"the cache {tmp_path} does not have it" in ran.stderr.splitlines()[-1]
+    assert f"the cache {tmp_path} does not have this model" in ran.stderr.splitlines()[-1]
 
 
 def test_the_files_of_a_dense_module_are_downloaded_and_a_failure_only_warns(hub):

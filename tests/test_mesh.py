@@ -64,7 +64,9 @@ def test_by_default_every_usable_core_becomes_a_device(monkeypatch):
 def test_a_number_of_devices_that_was_chosen_before_stays(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # which the call extends
     mesh.use_cores()
-    with pytest.raises(ValueError, match=r"use_cores\(count=3\): JAX has started with 8 CPU devices; call it before"):
+    with pytest.raises(
+        ValueError, match=r"use_cores\(count=3\): JAX has started with 8 CPU devices.* Call use_cores .* before"
+    ):
         mesh.use_cores(3)
 
 

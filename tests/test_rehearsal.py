@@ -93,7 +93,7 @@ def test_only_a_mesh_that_lacks_accelerators_takes_virtual_devices(tmp_path):
             mesh.make((8,))
     """
     (note,) = notes("1xT4", tmp_path, code)
-    assert note == "4 devices are needed and this machine has 1 x Tesla T4, so virtual CPU devices compute"
+    assert note == "4 devices are needed and this machine has 1 x Tesla T4, so jfed uses virtual CPU devices"
 
 
 @slow

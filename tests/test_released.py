@@ -485,7 +485,7 @@ def test_a_wrapped_method_of_0_7_goes_on_with_a_value_that_its_baseline_refuses(
     shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
     further, out = json.loads((tmp_path / "further.json").read_text()), tmp_path / "refused"
     for methods, options in (wrappers.REFUSED, {"retrain_changed": True}), ({"new": wrappers.pooled}, {}):
-        with pytest.raises(ValueError, match="cohort=.*no value of any method"):
+        with pytest.raises(ValueError, match="cohort=.*not used by any method"):
             wrappers.results(methods, out, 3, resume=True, **options)
     with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method"):
         resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True)

@@ -71,7 +71,7 @@ def test_a_config_may_be_a_dataclass_with_paths_enums_tuples_and_infinity(tmp_pa
 def test_a_config_that_is_not_json_is_refused_before_anything_is_written(tmp_path):
     refuses(
         tmp_path,
-        r"config\['loss'\]=.*: a function is not JSON; give numbers",
+        r"config\['loss'\]=.*: a function cannot be saved as JSON. Give numbers",
         lambda: report.open_run(tmp_path / "r", {"loss": lambda x: x}),
     )
 
@@ -101,7 +101,7 @@ def test_resume_with_another_config_names_what_differs(tmp_path):
     other = {"method": "fedavg", "client": {"learning_rate": 0.2}, "seeds": [0, 1], "rounds": 5}
     match = (
         r"another config \(client.learning_rate was 0.1, is 0.2, client.batch was 20, is 'absent', "
-        r"rounds was 'absent', is 5\); use the old one or choose another --out"
+        r"rounds was 'absent', is 5\). Use the original options to resume it, or choose another --out"
     )
     refuses(tmp_path, match, lambda: report.open_run(tmp_path, other, resume=True))
 

@@ -167,8 +167,8 @@ def test_equal_weights_leave_a_weight_that_is_no_number_for_the_round_to_count()
         (lambda: sampling.by_size(1.5, steps=steps), r"by_size\(cohort_size=1.5\)"),
         (lambda: sampling.poisson(1.5, capacity=3, steps=steps), r"poisson\(rate=1.5\): rate must lie in \[0.0, 1.0\]"),
         (lambda: sampling.poisson(0.5, capacity=0, steps=steps), r"poisson\(capacity=0\)"),
-        (lambda: sampling.schedule(np.array([1, 2]), steps=steps), "one row of client numbers a round"),
-        (lambda: sampling.schedule(np.array([[1.0, 2.0]]), steps=steps), "one row of client numbers a round"),
+        (lambda: sampling.schedule(np.array([1, 2]), steps=steps), "one row of client numbers per round"),
+        (lambda: sampling.schedule(np.array([[1.0, 2.0]]), steps=steps), "one row of client numbers per round"),
         (
             lambda: sampling.uniform(13, steps=steps)(POPULATION, KEYS[0], 0),
             r"uniform\(cohort_size=13\): the population has 12 clients",

@@ -68,7 +68,7 @@ def itself():
         ([np.array([None])], r"^\[0\] is a ndarray of object"),
         ({len: 1}, "has a key that is a builtin"),
         (collections.defaultdict(lambda: 0), "is a defaultdict"),
-        (itself(), r"^\[1\]\['a'\] holds itself"),
+        (itself(), r"^\[1\]\['a'\] contains itself"),
     ],
 )
 def test_anything_else_is_refused_with_its_path(value, words):

@@ -91,7 +91,10 @@ def test_an_answer_that_the_end_overtakes_is_not_sent(monkeypatch):
 
 def test_who_has_another_key_a_reason_against_it_or_no_manners_is_turned_away():
     with Server(lambda hello, lines: "it is odd." if hello.number % 2 else "") as server:
-        with pytest.raises(ConnectionError, match="here: the server there has another authkey; give both the same"):
+        with pytest.raises(
+            ConnectionError,
+            match="here: the server there has another authkey. Give the server and this process the same",
+        ):
             server.join(key=b"another key")
         with server.join(1) as odd:
             refused = odd.receive()
@@ -127,7 +130,7 @@ def test_an_answer_to_no_request_is_an_error_of_the_other_side():
 def test_every_wait_ends():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = silent.getsockname()
-        with pytest.raises(ConnectionError, match="here: no server answers there .*; start it first"):
+        with pytest.raises(ConnectionError, match="here: no server answers there .* Start the server first"):
             _transport.join("here", address, KEY, 0.3, (0, 0.0, b""))
     with pytest.raises(ConnectionError, match="no server answers there .*refused"):
         _transport.join("here", address, KEY, 0.1, (0, 0.0, b""))
@@ -158,12 +161,12 @@ def test_arrays_of_any_type_come_back_and_other_bytes_are_an_error():
         np.testing.assert_array_equal(found, given)
     odd = (b"{}", b'[["(", []]]', b"[" * 10**5)  # descriptions of which JSON and numpy make errors of their own
     for wrong in (b"", data[:-1], data + b"x", *(struct.pack("<I", len(text)) + text + b"x" for text in odd)):
-        with pytest.raises(OSError, match="a message without arrays of jfed"):
+        with pytest.raises(OSError, match="a message without arrays in jfed's format"):
             _transport.unpacked(wrong)
 
 
 def test_keys_that_are_short_or_no_bytes_or_cannot_be_proved_are_refused(monkeypatch):
-    for key, message in ((b"short", r"f\(authkey of 5 bytes\): give at least 16"), ("text", "of type str")):
+    for key, message in ((b"short", r"f\(authkey of 5 bytes\): .* length at least 16"), ("text", "of type str")):
         with pytest.raises(ValueError, match=message):
             _transport.check_key("f", key, 16)
 
@@ -171,5 +174,5 @@ def test_keys_that_are_short_or_no_bytes_or_cannot_be_proved_are_refused(monkeyp
         raise ValueError("[digital envelope routines] unsupported")
 
     monkeypatch.setattr("hmac.new", refuse)
-    with pytest.raises(ValueError, match="this machine refuses .* take Python 3.12 or newer"):
+    with pytest.raises(ValueError, match="this machine refuses .* Use Python 3.12 or newer"):
         _transport.check_key("f", KEY, 1)

@@ -265,7 +265,7 @@ def test_fltrust_says_that_it_cannot_train_a_model_whose_head_stays_at_the_clien
         rule, body = aggregate.fltrust(local.gradient(loss), np.ones(2, np.float32)), {"body": 1.0, "head": None}
         return jax.eval_shape(rule.update, body | {"body": np.ones(3)}, (), body, weights=np.ones(3), key=KEY)
 
-    with pytest.raises(ValueError, match="as in fedper, take another aggregator"):
+    with pytest.raises(ValueError, match="as in fedper, use another aggregator"):
         traced(lambda w, x, key: x * w["body"] * w["head"])
     traced(lambda w, x, key: x * w["body"])
 

@@ -259,20 +259,20 @@ REFUSED = {
     "the message has no entry 'update'": lambda: build(WORK, update=descend, compressed="update"),
     "shapes of the state": lambda: build(WORK, update=keep),
     "return a pair .the message, the new memory": lambda: build(WORK, memory=dict, up=lambda *_: {}, num_clients=12),
-    "give their number": lambda: build(WORK, memory=dict, up=lambda *_: {}),
+    "Pass num_clients": lambda: build(WORK, memory=dict, up=lambda *_: {}),
     "only `update` could use it": lambda: build(WORK, state=dict),
     "no loss that a method can change": lambda: build(IDLE, loss=lambda batch, context: batch.loss),
-    "another tree than the model's": lambda: build(
+    "different structure than the model's": lambda: build(
         WORK, begin=lambda got, client: ({"shared": got}, ()), loss=lambda batch, _: batch.loss, up=lambda *_: PARAMS
     ),
-    "features and logits need it": lambda: build(WORK, loss=with_penalty),
+    "batch.features and batch.logits need one": lambda: build(WORK, loss=with_penalty),
     "does not end in one dense layer": lambda: build(
         WORK, models.from_pair(None, lambda params, x: (x[:, :, None] * params["w"][None]).sum(1)), loss=with_penalty
     ),
     "leave out the mean over the batch": lambda: build(WORK, loss=lambda batch, context: jnp.mean(batch.loss)),
     "leave out the sum over the batch": lambda: build(WORK, begin=lambda got, c: (got, c.sum(lambda b: b["y"].sum()))),
-    "give build.path_length=True": lambda: build(WORK, up=lambda *given: given[3].path_length),
-    "take client.fold": lambda: build(
+    "Pass path_length=True to `build`": lambda: build(WORK, up=lambda *given: given[3].path_length),
+    "Use client.fold": lambda: build(
         WORK, up=lambda *given: given[3].sum(lambda batch: batch["x"]), update=keep, uplink=compress.top_k(0.5)
     ),
 }

@@ -196,7 +196,7 @@ def test_a_misspelt_function_is_named():
 
 SLIPS = {
     "without `begin` clients train all of it": {"down": lambda w, state, i: (w, 1.0)},
-    "begin.: its first result is another tree": {"begin": lambda got, client: (None, got)},
+    "begin.: its first result has a different structure": {"begin": lambda got, client: (None, got)},
     "begin.: it returned a NoneType": {"begin": lambda got, client: None},
     "this batch has no parameters": {"begin": lambda w, c: (w, c.fold(lambda n, batch: n + batch.logits.sum(), 0.0))},
     "gradient_term.: its result has nothing for .'body'": {"gradient_term": lambda g, w, _: {"head": w["head"]}},

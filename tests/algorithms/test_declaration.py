@@ -233,5 +233,5 @@ def test_a_message_without_noise_is_reported_and_no_epsilon_is_claimed(name):
 
 
 def test_noise_for_clients_is_refused_if_the_tested_model_is_made_without_it():
-    with pytest.raises(ValueError, match="features after training, which its noise does not cover"):
+    with pytest.raises(ValueError, match="features after training, which the DP noise does not cover"):
         algorithms.ccvr(SGD, summed_as=NOISE)

@@ -162,5 +162,5 @@ def test_scores_without_an_axis_of_classes_are_refused():
 def test_personal_models_are_compiled_for_one_kind_and_refused_for_several(make):
     one, two = make([FLAT], **ONE), make(KINDS, **TWO)
     np.testing.assert_array_equal(jax.jit(lambda i: one.personal(one.init([PARAMS]), i))(3)["w"], PARAMS["w"])
-    with pytest.raises(ValueError, match=r"several kinds.*run\.evaluate"):
+    with pytest.raises(ValueError, match=r"several architectures.*run\.evaluate"):
         jax.eval_shape(lambda i: two.personal(two.init(MODELS), i), 3)

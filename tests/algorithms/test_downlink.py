@@ -106,7 +106,7 @@ def test_clients_beyond_those_it_knows_of_are_dropped():
 
 def test_a_downlink_that_may_diverge_is_refused():
     algorithm = compressed_downlink(fedavg(WORK), compress.sign(), num_clients=12)
-    with pytest.raises(ValueError, match="no contraction"):
+    with pytest.raises(ValueError, match="not a contraction"):
         algorithm.round(algorithm.init(PARAMS), cohort_of([1], WORK), KEY)
 
 

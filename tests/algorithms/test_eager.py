@@ -242,7 +242,7 @@ def test_an_exception_names_client_and_round_and_begins_in_the_users_code():
         (lambda net: net, WORK, "`net` needs a model of models.from_torch"),
         (lambda weights: None, WORK, "client 0 is refused in round 1: it returns None. Return its weights"),
         (lambda weights: (weights, {"mean": 1.0}), WORK, "returns further arrays, which its server cannot average"),
-        (lambda weights: [weights["head"]["b"]], WORK, "returns weights of another number, name or shape"),
+        (lambda weights: [weights["head"]["b"]], WORK, "returns weights whose number, names or shapes differ"),
         (lambda weights, state: state.update(file=open) or weights, WORK, "`state`.'file'. is a builtin"),
     ],
 )
@@ -252,7 +252,7 @@ def test_what_it_cannot_honour_is_refused_with_a_fix(client, work, match):
 
 
 def test_a_client_that_cannot_straggle_gets_a_warning():
-    with pytest.warns(messages.DoubtfulTraining, match="does not read them. Give it the argument `steps`"):
+    with pytest.warns(messages.DoubtfulTraining, match="does not read that number. Add the argument `steps`"):
         trained(algorithms.eager(lambda weights: weights, WORK))
 
 

@@ -220,7 +220,7 @@ def test_a_client_outside_the_cohort_has_the_rows_that_the_sampler_sees():
 
     growing = availability.drop(availability.over_time(SAMPLER, availability.growing(2, 1)), 0.0)
     assert trained(in_python(round, WORK), growing, 2)[0].server == {0: [2, 2], 1: [3, 3]}
-    with pytest.raises(ValueError, match=r"only those of server.sampled are at hand"):
+    with pytest.raises(ValueError, match=r"only the clients in server.sampled are available"):
         trained(in_python(round, WORK), lambda *given: growing(*given), 2)
 
 
@@ -264,7 +264,7 @@ def calling(**arguments):
         (averaging, {"summed_as": privacy.gaussian(clip=1.0, noise=1.0, clients=4)}, "it needs the sum of messages"),
         (averaging, {"server": optax.adam(0.1)}, "takes the server's step itself"),
         (averaging, {"loss": len}, "Give it to server.train_clients"),
-        (averaging, {"state": {}}, "give a function"),
+        (averaging, {"state": {}}, "must be a function"),
         (averaging, {"state_dicts": True}, "needs a whole model of models.from_torch"),
         (lambda params, state, server: params, {}, "must return a pair"),
         (lambda params, state, server: (params["head"], state), {}, "return a tree in the shapes of the model"),
@@ -274,10 +274,14 @@ def calling(**arguments):
         (lambda params, state, server: server.train_clients(params, "text"), {}, "context is a str"),
         (calling(clients=[]), {}, "server.mean gets no reply"),
         (calling(clients=3), {}, "Give a list of ids"),
-        (calling(clients=[5]), {}, "only those of server.sampled"),
+        (calling(clients=[5]), {}, "only the clients in server.sampled"),
         (calling(steps=1.5), {}, "steps must be a whole number"),
         (calling(compressed=["update"]), {}, "has no entry 'update'"),
-        (calling(up=lambda *given: given[3].class_means(given[1])), {"aggregator": aggregate.median()}, "hold a Share"),
+        (
+            calling(up=lambda *given: given[3].class_means(given[1])),
+            {"aggregator": aggregate.median()},
+            "contain a Share",
+        ),
     ],
 )
 def test_a_slip_is_named(round, options, words):

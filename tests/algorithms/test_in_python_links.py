@@ -102,7 +102,7 @@ def test_a_private_round_equals_the_compiled_one(kind, tmp_path):
 @pytest.mark.parametrize("kind", ["local", pytest.param("example", marks=pytest.mark.slow)])
 def test_further_exchanges_must_be_declared_and_get_the_noise_of_further_rounds(kind, tmp_path):
     values = {"privacy": BUDGETS[kind], "cohort": 6, "every": 1}
-    with pytest.raises(ValueError, match="has 2 exchanges in a round.*Give in_python exchanges=2"):
+    with pytest.raises(ValueError, match="has 2 exchanges in a round.*Pass exchanges=2 to in_python"):
         compared([training(2)], tmp_path / "undeclared", rounds=2, **values)
     assert compared([training(2, exchanges=2)], tmp_path / "declared", rounds=2, **values).finished
     [twice] = cells_of([training(2, exchanges=2)], rounds=2, **values)

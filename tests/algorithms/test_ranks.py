@@ -99,9 +99,9 @@ def test_clients_train_on_what_earlier_rounds_added():
     ("make", "words"),
     [
         (lambda: algorithms.hetlora(WORK, ranks=[1, 3]).init(FIRST), r"models.lora\(model, params, rank=3\)"),
-        (lambda: algorithms.flexlora(WORK, ranks=1).init(PARAMS), "no factors"),
+        (lambda: algorithms.flexlora(WORK, ranks=1).init(PARAMS), "no LoRA matrices"),
         (lambda: algorithms.flexlora(WORK, ranks=[0, 1]), "at least 1"),
-        (lambda: algorithms.hetlora(WORK, ranks=[1, 2], num_clients=3), "each of 3"),
+        (lambda: algorithms.hetlora(WORK, ranks=[1, 2], num_clients=3), "a list of 3 ranks"),
         (lambda: algorithms.hetlora(WORK, ranks=2, strength=0.1), "keep=0.99"),
         (lambda: one_round(algorithms.fedkseed, work=IN_HALF, first=PARAMS), "computes in 16 bits"),
         (lambda: algorithms.flora(WORK, ranks=2, rank=3).init(FIRST), "leave out rank"),

@@ -139,15 +139,15 @@ OTHERS = {
     ),
     "a kind that does not exist": (
         lambda: algorithms.feddf(KINDS, distill=optax.sgd(0.1), **PUBLIC | {"kind_of": [0, 2]}),
-        r"feddf\(kind_of=\[0 2\]\): one number in \[0, 2\)",
+        r"feddf\(kind_of=\[0 2\]\): .* an integer from 0 to 1",
     ),
     "more public examples than there are": (
         lambda: algorithms.feddf(KINDS, distill=optax.sgd(0.1), **PUBLIC | {"public_size": 17, "distill_batch": 17}),
-        r"feddf\(public_size=17\): at most the 16",
+        r"feddf\(public_size=17\): it must be at most the 16",
     ),
     "a batch that does not divide them": (
         lambda: algorithms.fedmd(KINDS, digest=optax.sgd(0.1), digest_batch=3, **PUBLIC),
-        r"fedmd\(public_size=8\).*multiple of the batch, 3",
+        r"fedmd\(public_size=8\).*multiple of the batch size, 3",
     ),
     "more clusters of a client than in all": (
         lambda: algorithms.kfed(

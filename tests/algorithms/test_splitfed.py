@@ -92,5 +92,5 @@ def test_clients_hold_one_lower_part():
     rows = {"a": ROWS["phone"], "b": ROWS["phone"], "y": ROWS["y"]}
     method = algorithms.splitfed_v2(two, OPTIMIZER, batch_size=6)
     cohort = core.make_cohort(data.population(rows, [60]), np.arange(1), steps=WORK.steps)
-    with pytest.raises(ValueError, match="clients hold one lower part"):
+    with pytest.raises(ValueError, match="all clients share one client-side network"):
         jax.eval_shape(method.round, jax.eval_shape(lambda: method.init(two.init(KEY))), cohort, KEY)

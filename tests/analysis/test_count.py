@@ -210,7 +210,7 @@ def test_branches_must_send_equally():
 
     there, back = lambda x: send(x, shift(4)), lambda x: send(2 * x, shift(4))
     assert counted(f(there, back)).sent.tolist() == [12] * 4
-    with pytest.raises(ValueError, match="send differently"):
+    with pytest.raises(ValueError, match="branches of a cond or switch send different"):
         counted(f(there, lambda x: x))
 
 
@@ -255,11 +255,11 @@ def test_what_cannot_be_counted_is_an_error_that_says_what_to_do():
     two, four = (on((n,), ("a",), lambda x: lax.psum(x, "a")) for n in (2, 4))
     with pytest.raises(ValueError, match=r"\[2, 4\] devices"):
         count.traced(lambda x: two(x) + four(x), rows(4, 3))
-    with pytest.raises(ValueError, match="has not"):
+    with pytest.raises(ValueError, match="names a device that does not exist"):
         counted(lambda x, _: send(x, [(0, 9)]))
     with pytest.raises(ValueError, match="n=0"):
         count.over(lambda x, _: x, 0, THREE)
-    with pytest.raises(ValueError, match="no HLO"):
+    with pytest.raises(ValueError, match="not a compiled HLO module"):
         count.compiled("module {}")
 
 
@@ -392,7 +392,7 @@ def test_groups_are_read_however_they_are_written(groups, sizes):
 
 
 def test_groups_written_in_an_unknown_way_are_an_error():
-    with pytest.raises(ValueError, match="unknown way"):
+    with pytest.raises(ValueError, match="cannot parse how this program writes its groups"):
         count.compiled(LOOP % SUM.replace("GROUPS", "mesh['a'=4] {'a':(1)2}"))
     with pytest.raises(ValueError, match="collective-broadcast"):
         count.compiled((LOOP % SUM.replace("GROUPS", "{}")).replace("all-reduce", "collective-broadcast"))
@@ -420,7 +420,7 @@ ENTRY %%main (x.2: f32[30], i: s32[]) -> f32[30] {
 
 def test_branches_of_compiled_text_must_send_equally():
     assert count.compiled(BRANCHES % "0,1").sent.tolist() == [120, 0]
-    with pytest.raises(ValueError, match="send differently"):
+    with pytest.raises(ValueError, match="branches of a cond or switch send different"):
         count.compiled(BRANCHES % "1,0")
 
 

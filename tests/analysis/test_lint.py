@@ -130,9 +130,9 @@ def test_a_predicate_that_differs_along_another_axis_only_is_none():
 @pytest.mark.parametrize(
     ("pairs", "says"),
     [
-        ([(0, 1), (0, 2)], r"device 0 sends more than once; take turns"),
-        ([(0, 1), (2, 1), (3, 0), (1, 0)], r"device 0, 1 receives more than once; take turns"),
-        ([(0, 1), (3, 4)], r"names device 4 of 4, .* modulo"),
+        ([(0, 1), (0, 2)], r"device 0 sends more than once. Split it"),
+        ([(0, 1), (2, 1), (3, 0), (1, 0)], r"device 0, 1 receives more than once. Split it"),
+        ([(0, 1), (3, 4)], r"names device 4, but the 4 devices .* modulo"),
     ],
 )
 def test_a_permutation_that_is_none_is_found(pairs, says, check_vma):

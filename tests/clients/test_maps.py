@@ -186,7 +186,7 @@ def test_a_client_with_more_steps_than_max_steps_takes_them_all():
         (lambda: sharded(mesh.make(), lanes(1), axis="x"), r"sharded\(axis='x'\): the mesh has axes \('clients',\)"),
         (
             lambda: stationary(mesh.make((2,)), lanes(1))(WORK, jnp.int32(0), make_cohort([4], [1])),
-            r"stationary\(mesh of 2 devices\): a cohort of 1 slots is no multiple of them",
+            r"stationary\(mesh of 2 devices\): a cohort of 1 clients cannot be divided evenly",
         ),
     ],
 )

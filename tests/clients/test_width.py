@@ -44,7 +44,8 @@ def default(monkeypatch, capsys):
 )
 def test_lanes_are_as_many_as_fit_the_cache_and_have_clients(default, size, count, choice):
     words = f"Clients train {choice.split('(')[2].split(')')[0]} at a time on each of 4 cores"
-    printed = f"jfed: {words}, which suits this model and machine (client_map=clients.{choice}).\n"
+    words += ", which suits this model and machine. This affects only speed and memory"
+    printed = f"jfed: {words}; to make the same choice yourself, pass client_map=clients.{choice}.\n"
     assert default(size, count) == (choice, printed)
     assert default(size, count) == (choice, "")  # printed once
 

@@ -86,7 +86,7 @@ def test_arrays_come_back_from_pieces_in_any_other_sharding(monkeypatch):
     chex.assert_trees_all_equal(found, others | {"x": x})
     assert found["x"].sharding == like.sharding
     next(FOLDER.glob("*/arrays/*")).write_bytes(b"other")
-    with pytest.raises(ValueError, match="has damaged its file"):
+    with pytest.raises(ValueError, match="has a damaged file"):
         checkpoint.restore(URL, found)
 
 

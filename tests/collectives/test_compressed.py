@@ -310,14 +310,14 @@ def test_linear_messages_are_summed_as_if_one_device_had_the_sum(name):
     "name", ["scaled_sign", *(pytest.param(n, marks=pytest.mark.slow) for n in ("top_k quantize", "drive"))]
 )
 def test_messages_that_are_not_linear_are_not_summed(name):
-    with pytest.raises(ValueError, match=r"summed\(...\): messages of \w+ cannot be added up; take gathered"):
+    with pytest.raises(ValueError, match=r"summed\(...\): messages of \w+ cannot be added up .* Use gathered"):
         jax.eval_shape(simulated(reducer(compressed.summed(COMPRESSORS[name][0]))), trees(2))
 
 
 @pytest.mark.parametrize("kind", [*KINDS, "summed"])
 def test_what_it_cannot_do_is_said(kind):
     make = getattr(compressed, kind)
-    with pytest.raises(ValueError, match="give it a link of jfed.compress"):
+    with pytest.raises(ValueError, match="Give a compressor of jfed.compress"):
         make(compress.scaled_sign)
     with pytest.raises(ValueError, match="its compressor has state"):
         simulated(reducer(make(compress.error_feedback(compress.scaled_sign()))))(trees(2))

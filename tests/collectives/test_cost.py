@@ -158,7 +158,7 @@ def test_a_tree_of_arrays_costs_as_one_vector_of_each_dtype():
         (lambda: cost.of(functools.partial(collectives.sharded_servers_all_reduce, servers=9), 8, 10), "at most 8"),
         (lambda: cost.of(functools.partial(DEDICATED, servers=7), 8, 10), "at most 4"),
         (lambda: cost.on_a_switch(cost.of(collectives.ring_all_reduce, 4, 10), alpha=-1.0, beta=0.0), "alpha=-1.0"),
-        (lambda: cost.of(jax.lax.psum, 4, 10), "there is no theory of it here; take one of one_shot_all_reduce"),
+        (lambda: cost.of(jax.lax.psum, 4, 10), "no cost formula for this all-reduce. Use one of one_shot_all_reduce"),
         (lambda: cost.of(collectives.ring_all_reduce, 0, 10), "devices=0"),
         (lambda: cost.of(collectives.ring_all_reduce, 4, 0), "numbers=0"),
         (lambda: network.switch(0, alpha=0.0, beta=0.0), r"switch\(n=0\)"),

@@ -76,7 +76,7 @@ def test_a_function_that_masks_the_arrays_of_a_message_is_refused(grouped):
 
 @pytest.mark.parametrize("rate", [1.0, optax.constant_schedule(1.0)])
 def test_pruning_before_the_rate_warns_with_a_fix_that_works(rate):
-    with pytest.warns(messages.DoubtfulTraining, match="Put it last"):
+    with pytest.warns(messages.DoubtfulTraining, match="Put prune last"):
         jax.eval_shape(lambda: updated(optax.chain(optax.chain(compress.prune(0.5)), optax.sgd(rate)), MATRIX))
     step = jax.jit(lambda: updated(optax.chain(optax.sgd(rate), optax.scale(0.5), compress.prune(0.5)), MATRIX))()
     assert np.mean(MATRIX["w"] + step["w"] == 0) == 0.5
@@ -256,18 +256,18 @@ def test_an_injected_rate_can_be_set_between_rounds(name):
 
 def test_a_link_that_returns_no_state_is_refused():
     link = optax.GradientTransformation(lambda params: (), lambda updates, state, params=None: updates)
-    with pytest.raises(ValueError, match=r"federated\(uplink\): its update returns no pair"):
+    with pytest.raises(ValueError, match=r"federated\(uplink\): the transform's update function must return a pair"):
         jax.eval_shape(lambda: random_chains.trained("uplink", link, MATRIX))
 
 
 def test_a_server_that_returns_a_message_is_refused():
-    with pytest.raises(ValueError, match=r"federated\(server\): it returns a message"):
+    with pytest.raises(ValueError, match=r"federated\(server\): this optimizer returns a compressed message"):
         traced_rounds(server=optax.chain(optax.sgd(1.0), compress.top_k(0.5)))
 
 
 EF21 = {"uplink": compress.ef21(compress.top_k(0.5)), "server": optax.chain(compress.ef21_server(), optax.sgd(0.5))}
 PARTING = {
-    "takes no mean": {"aggregator": aggregate.median()},
+    "does not compute their mean": {"aggregator": aggregate.median()},
     "clips them": {"summed_as": privacy.gaussian(clip=1.0, noise=0.0, clients=3)},
     "keeps no sum": {"server": optax.sgd(optax.constant_schedule(1.0))},
 }

@@ -147,7 +147,7 @@ def test_what_is_no_contraction_is_refused_when_traced(around, name):
     def first(link):
         return jax.eval_shape(lambda x: link.update(x, link.init(x), key=jax.random.key(0), round=0)[0], x)
 
-    with pytest.raises(ValueError, match=f"{around.__name__}.*is no contraction"):
+    with pytest.raises(ValueError, match=f"{around.__name__}.*is not a contraction"):
         first(around(NO_CONTRACTION[name]))
     first(around(NO_CONTRACTION[name], refuse=False))
 
@@ -308,7 +308,9 @@ def test_the_servers_side_says_which_weight_it_wants():
 
 def test_a_chain_in_an_order_that_leaves_a_link_nothing_is_refused():
     wrong = optax.chain(compress.quantize(8, rounding="nearest"), compress.top_k(0.1))
-    with pytest.raises(ValueError, match=r"top_k\(...\): quantize, before it, leaves no numbers to compress"):
+    with pytest.raises(
+        ValueError, match=r"top_k\(...\): it comes after quantize, whose message has no float values left"
+    ):
         jax.eval_shape(wrong.update, jnp.ones(10), wrong.init(jnp.ones(10)))
     with pytest.raises(ValueError, match="compresses nothing"):
         nothing = compress.error_feedback(compress.over_tree(optax.identity()))

@@ -343,7 +343,7 @@ def test_damaged_data_are_refused():
     others = [jax.eval_shape(sender("qsgd 7"), update | {"b": np.ones(8)}), jax.eval_shape(sender("sign"), update)]
     others.append({"a": message})
     for other in others:
-        with pytest.raises(ValueError, match="no message of the compressor and model"):
+        with pytest.raises(ValueError, match="a message of the same compressor and model"):
             lossless.decode(data, other)
 
 
@@ -367,18 +367,18 @@ def test_what_cannot_be_coded_is_an_error_that_says_how():
     with pytest.raises(ValueError, match="encode.levels='huffman'.: it must be"):
         lossless.encode(jnp.ones(3), levels="huffman")
     for positions in ([2, 1], [1, 1], [-1, 2], [3, 8]):
-        with pytest.raises(ValueError, match="must ascend within .0, 8.; sort them"):
+        with pytest.raises(ValueError, match="must be strictly increasing and lie in .0, 8.. Sort them"):
             lossless.golomb(positions, 8)
     for encode in (lossless.elias_gamma, lossless.elias_omega):
         for values in ([0, 1], [2**32]):
             with pytest.raises(ValueError, match="add 1 if there are zeros"):
                 encode(values)
-    with pytest.raises(ValueError, match="golomb_decode.data of 1 bytes.: they end too soon"):
+    with pytest.raises(ValueError, match="golomb_decode.data of 1 bytes.: the data end before all values"):
         lossless.golomb_decode(lossless.golomb([3, 40, 41], 64)[:1], 3, 64)
     for encode, decode in (
         (lossless.elias_gamma, lossless.elias_gamma_decode),
         (lossless.elias_omega, lossless.elias_omega_decode),
     ):
         for data in (b"", encode([1000, 1000])[:-1], b"\0"):
-            with pytest.raises(ValueError, match="they end too soon"):
+            with pytest.raises(ValueError, match="the data end before all values"):
                 decode(data, 9)

@@ -250,8 +250,8 @@ def test_a_bad_setting_is_said_at_once():
         one_bit_adam(0.1, warmup=1, b2=-0.1)
     with pytest.raises(ValueError, match="eps must be a finite number of at least 0"):
         one_bit_adam(0.1, warmup=1, eps=-1)
-    with pytest.raises(ValueError, match="there is no such axis here; call init and update inside"):
+    with pytest.raises(ValueError, match="there is no such axis here. Call init and update inside"):
         one_bit_adam(0.1, warmup=1, axis_name="workers").init(jnp.zeros(3))
-    with pytest.raises(ValueError, match="no contraction"):
+    with pytest.raises(ValueError, match="not a contraction"):
         signs = one_bit_adam(0.1, warmup=1, compressor=compress.sign())
         jax.eval_shape(lambda x: signs.update(x, signs.init(x)), np.ones(3))

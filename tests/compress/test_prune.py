@@ -104,7 +104,7 @@ def test_federated_training_sends_the_weights_that_are_left_and_nothing_is_lost(
 
 def test_nonzeros_of_another_tree_are_refused():
     link = compress.nonzeros(MODEL)
-    with pytest.raises(ValueError, match="make it of the model that is sent"):
+    with pytest.raises(ValueError, match="with the params of the model that is sent"):
         link.update({"w": KERNEL}, link.init(MODEL))
 
 

@@ -154,14 +154,17 @@ def on_a_ring():
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        (lambda: compress.top_k(0.5, max_fraction=0.25), r"fraction=0.5, max_fraction=0.25\).*raise the bound"),
+        (lambda: compress.top_k(0.5, max_fraction=0.25), r"fraction=0.5, max_fraction=0.25\).*raise max_fraction"),
         (lambda: sent(compress.top_k(lambda t: 0.1 * t, max_fraction=0.25)), "fraction=0.3, max_fraction=0.25"),
         (lambda: compress.top_k(schedule), r"top_k\(fraction=<schedule>\).*max_fraction"),
         (lambda: compress.top_k(k=3, max_fraction=0.25), "without k"),
         (lambda: scheduled().update(X, scheduled().init(X)), r"round=None.*compress.seeded"),
-        (on_a_ring, "does not tell its compressor the round"),
-        (lambda: vertical.coded(scheduled())(X, KEY), "does not tell its compressor the round"),
-        (lambda: compress.one_bit_adam(0.1, warmup=1, compressor=scheduled()).init(X), "does not tell its compressor"),
+        (on_a_ring, "does not pass the round number to its compressor"),
+        (lambda: vertical.coded(scheduled())(X, KEY), "does not pass the round number to its compressor"),
+        (
+            lambda: compress.one_bit_adam(0.1, warmup=1, compressor=scheduled()).init(X),
+            "does not pass the round number",
+        ),
     ],
 )
 def test_a_fraction_that_cannot_be_followed_is_refused(call, words):

@@ -195,5 +195,5 @@ def test_settings_out_of_range_are_refused(make, words):
 
 def test_a_sketch_as_large_as_the_model_is_refused():
     work = local.gradient(lambda w, x, key: (w - x) ** 2)
-    with pytest.raises(ValueError, match="the model's 12 numbers are no more than those of the sketch; lower columns"):
+    with pytest.raises(ValueError, match="the model only 12 parameters, so nothing is compressed. Lower columns"):
         fetchsgd(work, rows=3, columns=4, fraction=0.5).init(jnp.zeros(12))

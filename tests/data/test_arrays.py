@@ -94,9 +94,9 @@ def rows(*each):
     [
         (
             rows(GREY, GREY, COLOUR),
-            r"leaf \['x'\]: rows differ in shape.*row 2 has \[4, 4, 3\]; give all rows one shape",
+            r"leaf \['x'\]: rows differ in shape.*row 2 has \[4, 4, 3\]\)\. Pad or resize the rows",
         ),
-        (rows(GREY, GREY[:3], GREY), r"row 1 has \[3, 4\]; give all rows one shape"),
+        (rows(GREY, GREY[:3], GREY), r"row 1 has \[3, 4\]\)\. Pad or resize the rows"),
         (np.ma.masked_array(np.ones(3), [0, 1, 0]), r"has masked entries, first in row 1; fill them with array.filled"),
         (rows(1, None, 2), "holds object, not numbers"),
         (rows(1, "2", 3), "holds object, not numbers"),

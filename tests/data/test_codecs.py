@@ -156,23 +156,23 @@ def test_damaged_files_are_refused():
         for damaged in (b"", b"no image at all", second[: len(second) // 2]):
             with pytest.raises(ValueError, match=f"file 1 is not a complete {format}; pass the files of encode"):
                 codec.decode([first, damaged], images)
-        with pytest.raises(ValueError, match="holds 28 x 28 pixels of kind (L|RGB), like has 14 x 14"):
+        with pytest.raises(ValueError, match="has 28 x 28 pixels in Pillow's mode (L|RGB), but `like` has 14 x 14"):
             codec.decode([first], images[:, :14, :14])
         for like in (images[:, 0, :, 0], np.zeros((2, 28, 28, 2))):
             with pytest.raises(ValueError, match="pass the examples' own shape"):
                 codec.decode([first], like)
     for format, quality in (("png", None), ("jpeg", 75)):
         codec = image_codec(format, quality=quality)
-        with pytest.raises(ValueError, match="of kind L, like has 28 x 28 of kind RGB"):
+        with pytest.raises(ValueError, match="mode L, but `like` has 28 x 28 in mode RGB"):
             codec.decode(codec.encode(images), np.zeros((2, 28, 28, 3)))
     for name, codec in TOKENS.items():
         (stream,) = codec.encode(tokens)
         for damaged, like in ((b"", tokens), (stream[:-4], tokens), (b"no stream", tokens), (stream, tokens[:, :7])):
-            with pytest.raises(ValueError, match=f"no {name} stream of whole rows"):
+            with pytest.raises(ValueError, match=f"not a valid {name} stream of whole rows"):
                 codec.decode([damaged], like)
         with pytest.raises(ValueError, match="decode each by itself"):
             codec.decode([stream, stream], tokens)
-        with pytest.raises(ValueError, match="numbers beyond it"):
+        with pytest.raises(ValueError, match="tokens that do not fit in"):
             codec.decode(codec.encode(tokens + 300), tokens.astype(np.uint8))
 
 

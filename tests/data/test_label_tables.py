@@ -82,8 +82,8 @@ def test_columns_of_0_and_1_are_several_labels_or_one_hot_classes(tmp_path):
 @pytest.mark.parametrize(
     "text, message",
     [
-        ("a,x", "1 images that no row names.*b.png"),
-        ("a,x\nb,y\nelse/b,y", "line 4: 'id' is 'else/b', which is no image"),
+        ("a,x", "1 images that no row of a label table mentions.*b.png"),
+        ("a,x\nb,y\nelse/b,y", "line 4: 'id' is 'else/b', which is not the name of any image"),
         ("a,x\nb,", "line 3: .*has no label"),
         ("a,1.5\nb,2", "such as '1.5', is one class"),
         ("a,cat\nb,Cat", "two classes"),
@@ -99,10 +99,10 @@ def test_a_warning_names_what_is_missing(tmp_path, text, message):
     [
         ("id,y\na,x", {}, "line 2: 'a' may be .*a.png or"),
         ("id,y\nb,x\nb,y", {}, "has the labels 'x' and 'y'"),
-        ("id,y,split\nb,x,train\nb,x,test", {}, "has the parts 'train' and 'test'"),
+        ("id,y,split\nb,x,train\nb,x,test", {}, "has the splits 'train' and 'test'"),
         ("id,y\nb,", {}, "'y' has no labels"),
         ("id,age,sex\nb,3,f", {}, "give label="),
-        ("id,u,v\nb,1,-1", {"label": ["u", "v"]}, "must hold 0 or 1"),
+        ("id,u,v\nb,1,-1", {"label": ["u", "v"]}, "must contain only 0 or 1"),
         ("id,y\nb,x", {"client": "site"}, "no column client='site'"),
         ("id,y\nz,x", {}, "no table has a column with the names"),
     ],
@@ -152,13 +152,13 @@ def test_columns_that_only_seem_to_fit_ask_no_question(tmp_path, text):
 def test_a_column_whose_rows_all_differ_is_not_taken_for_the_classes(tmp_path, column, count):
     names = [f"all/p{row}.png" for row in range(count)]
     text = "\n".join([f"{column},image", *(f"{row},{name}" for row, name in enumerate(names))])
-    with pytest.raises(ValueError, match=f"each row has another '{column}'.* label="):
+    with pytest.raises(ValueError, match=f"each row has a different '{column}'.* label="):
         data.read_images(write(tmp_path, " ".join(names), {"t.csv": text}))
 
 
 def test_the_ids_of_a_test_table_are_not_its_labels(tmp_path):
     tables = {"train.csv": "id,image,y\n1,a.png,u\n2,b.png,v", "test.csv": "id,image\n3,c.png\n4,d.png"}
-    with pytest.raises(ValueError, match="test.csv: each row has another 'id'"):
+    with pytest.raises(ValueError, match="test.csv: each row has a different 'id'"):
         data.read_images(write(tmp_path, "all/a.png all/b.png all/c.png all/d.png", tables))
-    with pytest.warns(UserWarning, match="2 images that no row names"):
+    with pytest.warns(UserWarning, match="2 images that no row of a label table mentions"):
         assert data.read_images(tmp_path, label="y").classes == ["u", "v"]

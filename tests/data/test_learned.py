@@ -178,7 +178,7 @@ def test_a_tool_call_that_nothing_closes_ends_with_the_token_that_opens_its_resu
 def test_arguments_that_are_no_json_object_are_learned_as_they_are(arguments, tmp_path):
     tokenizer = chat_model(tmp_path, TEMPLATES["headers"].replace(".name", ".name ~ call.function.arguments"))
     calling = CALLING | {"tool_calls": [{"name": "rain", "arguments": arguments}]}
-    with pytest.warns(UserWarning, match="row 1: the arguments .* are no JSON object"):
+    with pytest.warns(UserWarning, match="row 1: the arguments .* are not a JSON object"):
         labels = data.read_texts([[*chat("q"), calling]], tokenizer, length=64).examples["y"]
     assert tokenizer.decode(labels[labels >= 0]) == f"waitrain{arguments}"
 

@@ -127,7 +127,7 @@ def test_photographs_and_common_names_stay_classes_with_a_warning(tmp_path, name
 
 def test_a_table_beside_masks_is_named_and_can_be_chosen(tmp_path):
     (write(tmp_path, [Y, Y]) / "metadata.csv").write_text("id,dx\n0,nv\n1,mel")
-    with pytest.warns(UserWarning, match="metadata.csv is not read; give masks=True or labels=True"):
+    with pytest.warns(UserWarning, match="metadata.csv is not read. Give masks=True .* or labels=True"):
         data.read_images(tmp_path)
     assert data.read_images(tmp_path, labels=True).train["y"].tolist() == [1, 0]
 
@@ -304,9 +304,9 @@ def test_thin_classes_are_no_smoothing(tmp_path, values):
 
 def test_smoothed_numbers_of_classes_are_refused_or_named(tmp_path):
     write(tmp_path, [SMOOTHINGS["bilinear"](Image.fromarray(np.array([0, 1, 255], np.uint8)[discs(3)]))])
-    with pytest.raises(ValueError, match="smoothed, and blends cannot be told from classes"):
+    with pytest.raises(ValueError, match="smoothed, and blended edge values cannot be told from classes"):
         data.read_images(tmp_path, masks=True)
-    with pytest.raises(ValueError, match=r"\['255'\] are no blends"):
+    with pytest.raises(ValueError, match=r"\['255'\] are not in mask_values=, and do not look like smoothing"):
         data.read_images(tmp_path, masks=True, mask_values=[0, 1])
     specks, doubled = discs(2), SMOOTHINGS["bilinear"](Image.fromarray(255 * discs(2))).resize((180, 180), 0)
     specks[30, 30:50:4] = 2

@@ -128,14 +128,14 @@ def test_a_table_beside_folders_of_images_is_a_stray_file(tmp_path):
 @pytest.mark.parametrize(
     "name, values, labels, options, message",
     [
-        ("train-00001-of-00002", [0], [0], {}, "has 1 shards of 'train', but .* is one of 2"),
+        ("train-00001-of-00002", [0], [0], {}, "has 1 shards of 'train', but .* says that there are 2"),
         ("train", [0, {"bytes": png(0)[:20], "path": "b.png"}], [0, 0], {}, r"train.parquet, row 1 \(b.png\): "),
-        ("train", [0, None], [0, 0], {}, "row 1: has no image"),
-        ("train", [0], [3], {}, r"row 0: the label 3 is no text and no whole number in \[0, 3\)"),
-        ("train", [0], [[0, 1]], {}, "one class a row"),
+        ("train", [0, None], [0, 0], {}, "row 1: this row has no image"),
+        ("train", [0], [3], {}, r"row 0: the label 3 is neither a class name nor a whole number in \[0, 3\)"),
+        ("train", [0], [[0, 1]], {}, "one class in each row"),
         ("train", [0], [-1], {}, "no image has a label"),
         ("train", [0], [0], {"client": "writer"}, "no column client='writer'"),
-        ("train", [0], [0], {"image": "label"}, "holds no encoded images"),
+        ("train", [0], [0], {"image": "label"}, "contains no encoded images"),
         ("train", [0], [0], {"layout": "class"}, "does not apply"),
     ],
 )
@@ -148,13 +148,13 @@ def test_what_cannot_be_read_is_refused_with_its_cause(tmp_path, name, values, l
 def test_two_configurations_are_not_mixed(tmp_path):
     for folder in ("cropped", "full"):
         put(tmp_path / folder / "train-00000-of-00001.parquet", [0], label=[0])
-    with pytest.raises(ValueError, match="both .*cropped and .*full hold a part 'train'; name one"):
+    with pytest.raises(ValueError, match="both .*cropped and .*full contain a split 'train'. Give one"):
         data.read_images(tmp_path)
 
 
 def test_a_pointer_of_git_lfs_is_named_with_its_fix(tmp_path):
     (tmp_path / "train.parquet").write_text("version https://git-lfs.github.com/spec/v1\n")
-    with pytest.raises(ValueError, match="train.parquet: is no Parquet file.*git lfs pull"):
+    with pytest.raises(ValueError, match="train.parquet: this is not a Parquet file.*git lfs pull"):
         data.read_images(tmp_path)
 
 

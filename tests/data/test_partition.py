@@ -266,7 +266,7 @@ def test_too_many_or_too_few_classes_are_errors():
     labels = np.arange(30) % 3
     with pytest.raises(ValueError, match=r"classes\(classes_per_client=4\): there are only 3 labels; ask for fewer"):
         partition.classes(jax.random.key(0), labels, num_clients=5, classes_per_client=4)
-    with pytest.raises(ValueError, match=r"num_clients=2, classes_per_client=1\): 3 labels need as many owners"):
+    with pytest.raises(ValueError, match=r"num_clients=2, classes_per_client=1\): each of the 3 labels needs a client"):
         partition.classes(jax.random.key(0), labels, num_clients=2, classes_per_client=1)
     with pytest.raises(ValueError, match=r"classes\(classes_per_client=0\)"):
         partition.classes(jax.random.key(0), labels, num_clients=5, classes_per_client=0)
@@ -339,8 +339,8 @@ def test_dirichlet_refuses_an_alpha_that_is_not_finite_and_positive(alpha):
     ("labels", "cure"),
     [
         (np.zeros((3, 1), int), r"labels\[:, 0\] of a column"),
-        (np.zeros(3), "number other kinds"),
-        (np.array(["a"]), "number other kinds"),
+        (np.zeros(3), "convert text or float labels"),
+        (np.array(["a"]), "convert text or float labels"),
     ],
 )
 def test_labels_that_are_not_a_row_of_integers_are_refused(labels, cure):
@@ -355,7 +355,7 @@ def test_a_partition_depends_on_classes_and_not_on_how_they_are_numbered(name):
     expected = run(jax.random.key(0), labels, 4, 1)
     for written in (2 * labels - 1, labels + 1, labels * 3 * 10**9):
         np.testing.assert_array_equal(run(jax.random.key(0), written, 4, 1), expected)
-    with pytest.raises(ValueError, match=r"labels\): row 1 has none, but -100; .*iid"):
+    with pytest.raises(ValueError, match=r"labels\): row 1 is unlabelled \(its label is -100\).*iid"):
         run(jax.random.key(0), np.array([0, -100]), 1, 1)
 
 

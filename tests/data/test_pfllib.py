@@ -60,7 +60,7 @@ def test_files_of_an_earlier_generation_are_not_read_and_a_missing_one_is_named(
     (tmp_path / "config.json").write_text('{"num_clients": 3, "num_classes": 12}')
     assert data.read_images(tmp_path).clients == ["0", "1", "2"]
     (tmp_path / "test/2.npz").unlink()
-    with pytest.raises(FileNotFoundError, match="test: has no 2.npz"):
+    with pytest.raises(FileNotFoundError, match="test: the file 2.npz of client 2 is missing"):
         data.read_images(tmp_path)
 
 
@@ -78,7 +78,7 @@ def test_no_code_of_a_file_is_run(tmp_path):
 @pytest.mark.parametrize("x, y", [(np.ones((2, 3)), [0]), (np.ones((1, 3)), [0.5]), (np.array([None]), [0])])
 def test_a_file_without_a_class_for_each_row_of_numbers_is_named(tmp_path, x, y):
     put(tmp_path / "train/0.npz", x, np.array(y))
-    with pytest.raises(ValueError, match="0.npz: is no client of PFLlib"):
+    with pytest.raises(ValueError, match="0.npz: this is not a PFLlib client file"):
         data.read_pfllib(tmp_path)
 
 

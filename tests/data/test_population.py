@@ -166,7 +166,7 @@ BAD = {
     ),
     "trailing shape": (lambda: from_clients([np.ones((1, 2)), np.ones((1, 3))]), r"clients\[1\].*one shape and dtype"),
     "dtype": (lambda: from_clients([np.ones(1), np.ones(1, int)]), "one shape and dtype"),
-    "owner shape": (lambda: by_owner(np.ones(3), [0, 1]), r"shape \[3\], one a row"),
+    "owner shape": (lambda: by_owner(np.ones(3), [0, 1]), r"shape \[3\], one client id for each row"),
     "owner dtype": (lambda: by_owner(np.ones(2), [0.0, 1.0]), "must be integers"),
     "owner high": (lambda: by_owner(np.ones(2), [0, 2], num_clients=2), r"owner=2 at row 1.*\[0, 2\)"),
     "owner low": (lambda: by_owner(np.ones(2), [-2, 0]), "owner=-2 at row 0"),

@@ -134,18 +134,18 @@ def test_a_layout_may_have_classes_above_clients(tmp_path):
 @pytest.mark.parametrize(
     "paths, options, message",
     [
-        ("", {}, "holds no images"),
-        ("0.png 1.png", {}, "lie in no folder of a class"),
-        ("train/0.png test/0.png", {}, "lie in no folder of a class"),
+        ("", {}, "contains no images"),
+        ("0.png 1.png", {}, "are not in a class folder"),
+        ("train/0.png test/0.png", {}, "are not in a class folder"),
         ("data/0.png", {}, "only class would be 'data'"),
         ("a/0.png b/x/0.png", {}, "as deep as b/x, but also in a"),
         ("train/p/a/0.png train/q/a/0.png test/b/0.png", {}, "as deep as p/a, but also in b"),
         ("p_train/a/0.png q_train/a/0.png", {}, "choose one, as in train='p_train'"),
-        ("train/a/0.png test/a/0.png", {"test": "val"}, "test='val' is no part"),
+        ("train/a/0.png test/a/0.png", {"test": "val"}, "test='val' is not a split"),
         ("train/a/0.png test/a/0.png", {"train": "test", "test": "test"}, "are both 'test'"),
-        ("a/0.png b/0.png", {"test": "val"}, "has no parts"),
+        ("a/0.png b/0.png", {"test": "val"}, "has no split folders"),
         ("a/0.png", {"label": "y"}, "label='y' does not apply"),
-        ("a/0.png", {"layout": "domain/class"}, "a layout has 'class'"),
+        ("a/0.png", {"layout": "domain/class"}, "must contain 'class' once"),
         ("a/0.png", {"side": 0}, "side must be a whole number"),
         ("a/0.png", {"channels": 4}, "channels must be 1"),
     ],
@@ -158,17 +158,17 @@ def test_what_cannot_be_read_is_refused_with_its_cause(tmp_path, paths, options,
 def test_a_source_that_is_no_folder_is_named(tmp_path):
     with pytest.raises(FileNotFoundError, match="no such folder"):
         read(tmp_path / "absent")
-    with pytest.raises(ValueError, match="0.png: is no Parquet file"):
+    with pytest.raises(ValueError, match="0.png: this is a single file, but not a Parquet file"):
         read(tree(tmp_path, "0.png") / "0.png")
 
 
 @pytest.mark.parametrize(
     "more, message",
     [
-        ("test/a/0.png val/a/0.png", r"parts \['val'\] are left out, and the test part is 'test'"),
-        ("test/a/0.png extra/a/0.png", r"parts \['extra'\] are left out"),
-        ("val/0.png", r"parts \['val'\] have no labels"),
-        ("train/lost.png preview.png", "2 images in no folder of a class are left out, such as .*preview.png"),
+        ("test/a/0.png val/a/0.png", r"splits \['val'\] are left out, and the test split is 'test'"),
+        ("test/a/0.png extra/a/0.png", r"splits \['extra'\] are left out"),
+        ("val/0.png", r"splits \['val'\] have no labels"),
+        ("train/lost.png preview.png", "2 images that are not in a class folder are left out, such as .*preview.png"),
         ("train/.c/0.png", r"hidden folders of images are left out, such as .*\.c"),
         ("val/1/0.png", "'val': no training example has the labels"),
     ],

@@ -40,7 +40,7 @@ def test_packing_joins_the_texts_of_each_client():
     assert texts.owner.tolist() == [0, 0, 1]
 
 
-@pytest.mark.filterwarnings("ignore:.*is 4, which is no text")
+@pytest.mark.filterwarnings("ignore:.*is 4, which is not text")
 def test_only_answers_are_learned():
     rows = [{"text": "2?", "answer": 4}]
     assert shown(data.read_texts(rows, tokenizer(), length=5, answer="answer").examples["y"]) == ["__4$_"]

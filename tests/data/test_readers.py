@@ -56,8 +56,8 @@ HOLLOW = struct.pack(">4B4I", 0, 0, 8, 4, 0, 2**31, 2**31, 2**31)
         (WHOLE[:-1], "more than the file can hold|but .* follow"),
         (WHOLE + b"\0", "bytes left over"),
         (HUGE + bytes(99), "more than the file can hold"),
-        (HOLLOW, "no entries, but sides that no array can have"),
-        (gzip.compress(HOLLOW, mtime=0), "no entries, but sides that no array can have"),
+        (HOLLOW, "empty but has impossibly large dimensions"),
+        (gzip.compress(HOLLOW, mtime=0), "empty but has impossibly large dimensions"),
         (gzip.compress(HUGE + bytes(99), mtime=0), "more than the file can hold"),
         (gzip.compress(WHOLE, mtime=0)[:-12], "cut short or damaged"),
         (gzip.compress(WHOLE, mtime=0)[:-8] + bytes(8), "cut short or damaged"),
@@ -156,7 +156,7 @@ class Evil:
         (pickle.dumps(Evil(), 2), "refused to load (__builtin__|builtins).eval"),
         (b"cos\nsystem\n(S'true'\ntR.", "refused to load os.system"),
         (pickle.dumps({"data": np.zeros((2, 3072)), "labels": [1, 2]}, 2), "cannot reshape"),
-        (pickle.dumps({"data": PIXELS, "labels": [1]}, 2), "2 images have another number of labels"),
+        (pickle.dumps({"data": PIXELS, "labels": [1]}, 2), "number of labels does not match the 2 images"),
         (pickle.dumps({"data": PIXELS, "labels": [1, 300]}, 2), "whole numbers below 256"),
         (pickle.dumps({"data": PIXELS[:, :9], "labels": [1, 2]}, 2), "cannot reshape"),
         (pickle.dumps([1, 2], 2), "AttributeError"),
@@ -448,9 +448,9 @@ def test_fedjaxs_sqlite_reads_back_arrays_and_byte_strings(tmp_path):
 def test_bad_fedjax_rows_are_errors_that_name_the_client(tmp_path):
     good = flax.serialization.msgpack_serialize({"y": np.arange(2)})
     bad = [
-        (b"junk", "not zlib over msgpack"),
-        (zlib.compress(b"\xc1"), "not zlib over msgpack"),
-        (zlib.compress(good[:-3]), "not zlib over msgpack"),
+        (b"junk", "not zlib-compressed msgpack"),
+        (zlib.compress(b"\xc1"), "not zlib-compressed msgpack"),
+        (zlib.compress(good[:-3]), "not zlib-compressed msgpack"),
         (zlib.compress(msgpack.packb([1])), "not named arrays"),
         (zlib.compress(msgpack.packb({"y": 1})), "not an array of examples"),
         (zlib.compress(msgpack.packb({"y": msgpack.ExtType(4, b"\xc1")})), "byte strings is damaged"),
@@ -499,7 +499,7 @@ def test_a_view_is_not_taken_for_a_table(tmp_path, view, where):
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE VIEW " + view.format(ENDLESS, where))
         connection.commit()
-    with pytest.raises(ValueError, match=r"view\.sqlite: has neither a table .*\[\]"):
+    with pytest.raises(ValueError, match=r"view\.sqlite: the database has neither a table .*\[\]"):
         sqlite.read_sqlite(path)
 
 

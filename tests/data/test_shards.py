@@ -94,7 +94,7 @@ def test_splits_other_classes_and_damage_of_a_saved_data_set_are_named(tmp_path)
     (tmp_path / "dataset_dict.json").write_text('{"splits": ["train", "test"]}')
     with pytest.raises(ValueError, match="has the splits"):
         texts(tmp_path)
-    with pytest.raises(ValueError, match="other classes of 'y'"):
+    with pytest.raises(ValueError, match="different class names for the column 'y'"):
         texts([str(train), str(test)], label="y")
     (train / "a.arrow").write_bytes((train / "a.arrow").read_bytes()[:-20])
     with pytest.raises(ValueError, match="a.arrow: it is damaged"):

@@ -90,7 +90,7 @@ def test_a_file_as_people_save_it_gives_the_rows_of_a_clean_one(saved, monkeypat
         ("1 2: 3:1", "each index one value"),
         ("1 -2:1", "negative"),
         (f"1 {10**12}:1", "above 268,435,456"),
-        ("\0\0\0", "no text"),
+        ("\0\0\0", "bytes that are not text"),
     ],
 )
 def test_a_fault_is_named_with_its_file_and_line(saved, monkeypatch, line, cause):

@@ -253,12 +253,12 @@ def test_fedavg_comes_to_rest_away_from_the_optimum_in_proportion_to_the_dissimi
         )
         for options, message in [
             ({"num_clients": 0}, r"quadratics\(num_clients=0\)"),
-            ({"num_clients": 1}, r"quadratics\(dissimilarity=1.0\): what sums to 0 takes two; raise num_clients"),
+            ({"num_clients": 1}, r"quadratics\(dissimilarity=1.0\): .* at least two values. Raise num_clients"),
             ({"dimension": 0}, r"quadratics\(dimension=0\)"),
             ({"dissimilarity": -1}, r"quadratics\(dissimilarity=-1\)"),
-            ({"curvature": (0, 1)}, r"quadratics\(curvature=\(0, 1\)\): needs 0 < mu <= L"),
+            ({"curvature": (0, 1)}, r"quadratics\(curvature=\(0, 1\)\): curvature is .* needs 0 < mu <= L"),
             ({"hessian_dissimilarity": 2}, r"quadratics\(hessian_dissimilarity=2\)"),
-            ({"noise": 1.0}, r"quadratics\(noise=1.0\): what sums to 0 takes two; raise examples_per_client"),
+            ({"noise": 1.0}, r"quadratics\(noise=1.0\): .* two values. Raise examples_per_client"),
         ]
     ],
 )

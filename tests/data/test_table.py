@@ -95,23 +95,26 @@ def test_parties_get_leaves_of_their_own(tmp_path):
     ("content", "message"),
     [
         (CLEAN.encode("cp1252"), "line 2: byte 0xf6 is not UTF-8.*cp1252"),
-        (CLEAN.encode("utf-16-le"), "UTF-16 without a mark"),
+        (CLEAN.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         (CLEAN.replace("state", "status"), "check the names"),
         (CLEAN.replace("ill", "", 1), "line 2: 'state' is missing"),
-        (CLEAN.replace(f"{ROWS[2][0]},", "unknown,", 1), "'age' is 'unknown', and most of the column are numbers"),
-        (CLEAN + "1,2,ill\n", "line 32: it has 3 cells, and the header 4"),
+        (
+            CLEAN.replace(f"{ROWS[2][0]},", "unknown,", 1),
+            "'age' is 'unknown', and most values in this column are numbers",
+        ),
+        (CLEAN + "1,2,ill\n", "line 32: it has 3 cells, but the header has 4"),
         (CLEAN + "1,2,ill,Rome,Italy\n", "line 32: it has 5 cells"),
         (CLEAN.replace("sugar", "age"), "'age' names two columns"),
         (CLEAN.replace("Rome", "ROME", 1), "'town' has both 'ROME' and 'Rome'"),
-        (CLEAN.replace("5.", "5,").replace(",", ";"), "cells, and the header"),
+        (CLEAN.replace("5.", "5,").replace(",", ";"), "cells, but the header has"),
         (
             "age;pay;state;town\n" + "".join(f"{i};1.{i}00;ill;Rome\n" for i in range(1, 9)),
             "1.100 may mean 1.100 or 1100; give decimal=",
         ),
         ("age,state,town\n" + "".join(f"{i},${i}00,Rome\n" for i in range(20)), "'state' has values like"),
         (CLEAN.replace("sugar", ""), "column 2 has no name"),
-        (CLEAN.replace("well", '"well', 1), "is a quotation mark missing"),
-        ("age,pay,state,town\n" + "".join(f"{i},USD {i}0,ill,Rome\n" for i in range(20)), "no plain numbers"),
+        (CLEAN.replace("well", '"well', 1), "add the missing quotation mark"),
+        ("age,pay,state,town\n" + "".join(f"{i},USD {i}0,ill,Rome\n" for i in range(20)), "are not plain numbers"),
         ("age,sugar,state,town\n", "no rows below the header"),
         (b"", "the file is empty"),
         (codecs.BOM_UTF8, "the file is empty"),
@@ -195,9 +198,9 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
 
 def test_a_new_word_in_a_second_table_is_named(tmp_path, caplog):
     first = table(tmp_path, CLEAN, client=None)
-    assert "new words" not in caplog.text
+    assert "new categories" not in caplog.text
     second = table(tmp_path, "age,sugar,town\n30,5,Oslo\n31,5,Rome\n32,5,\n", label=None, client=None, like=first)
-    assert second.missing == {"town": 2} and "'town' has the new words ['Oslo'], which count" in caplog.text
+    assert second.missing == {"town": 2} and "'town' has the new categories ['Oslo'], which count" in caplog.text
 
 
 @pytest.mark.parametrize(("first", "second"), [("", ".0"), (".0", "")])
@@ -210,7 +213,7 @@ def test_a_code_is_the_same_category_with_and_without_the_decimal_of_pandas(firs
 def test_one_error_names_all_columns_that_are_no_features(tmp_path):
     rows = [f"P{i:05}x,{np.datetime64('2020-01-01') + np.timedelta64(i, 'D')},{i % 7},{i % 2}" for i in range(1200)]
     content = "\n".join(["id,admitted,age,state,hour", *(f"{row},{2020010100 + i % 24}" for i, row in enumerate(rows))])
-    with pytest.raises(ValueError, match=r"'id' has 1200 different words.* refused too: \['admitted', 'hour'\]\.$"):
+    with pytest.raises(ValueError, match=r"'id' has 1200 different text.* refused too: \['admitted', 'hour'\]\.$"):
         table(tmp_path, content, client=None)
     assert table(tmp_path, content, client=None, leave_out=["id", "admitted", "hour"]).names == {"x": ["age"]}
 
@@ -279,11 +282,11 @@ def test_cells_that_a_workbook_hides_are_found_or_named(tmp_path):
     for change, how, message in (
         (lambda sheet: sheet.cell(4, 2, "#DIV/0!"), {}, "line 4: 'sugar' is missing, since Excel shows #DIV/0!"),
         (lambda sheet: None, {"sheet": 0}, "the sheets 'Notes', 'Patients'"),
-        (lambda sheet: None, {"sheet": "Patient"}, "no sheet 'Patient'; the workbook has the sheets"),
+        (lambda sheet: None, {"sheet": "Patient"}, "no sheet 'Patient'. The workbook has the sheets"),
         (
             lambda sheet: setattr(sheet["B3"], "value", None) or sheet.cell(4, 2, "=A4/2"),
             {},
-            "line 4: 'sugar' is missing, a formula without its value",
+            "line 4: 'sugar' is missing, since .* a formula without its value",
         ),
         (lambda sheet: sheet.merge_cells("C3:C5"), {}, "line 4: 'state' is missing, since cells are merged"),
         (lambda sheet: sheet.cell(2, 2, "1,736"), {}, "1,736 may mean"),
@@ -306,7 +309,7 @@ def test_a_typographic_minus_is_a_minus(tmp_path):
 @pytest.mark.parametrize("negative", ["(2)", "2-", "\u20132", "20%"])
 def test_a_few_amounts_and_other_negative_numbers_are_words_with_a_warning(tmp_path, negative):
     (path := tmp_path / "t.csv").write_text(f"a,y\n{negative},0\n{negative},1\n1,0\n", encoding="utf-8")
-    with pytest.warns(UserWarning, match=re.escape(f"like '{negative}', which are no plain numbers")):
+    with pytest.warns(UserWarning, match=re.escape(f"like '{negative}', which look like amounts or dates")):
         assert f"a={negative}" in data.read_table(path, label="y").names["x"]
 
 
@@ -353,14 +356,14 @@ def test_a_dash_beside_several_classes_gets_a_warning(tmp_path):
 
 @pytest.mark.parametrize("form", ["rs12{}", "SEPT{}", "CAD-{}", "KR-{}", "Sun {}", "Mon {}h", "Wave {} 2020"])
 def test_codes_that_only_start_like_dates_or_amounts_are_categories(form):
-    with pytest.warns(UserWarning, match="are read as words"):
+    with pytest.warns(UserWarning, match="are read as categories"):
         found = data.read_table([{"code": form.format(i), "y": 0} for i in range(20)], label="y")
     assert found.examples["x"].shape == (20, 20)
 
 
 @pytest.mark.parametrize(("form", "repeats"), [("May {}", 1), ("USD {}", 2), ("May 20{}", 2)])
 def test_days_without_a_year_and_repeated_amounts_are_categories(form, repeats):
-    with pytest.warns(UserWarning, match="are read as words"):
+    with pytest.warns(UserWarning, match="are read as categories"):
         found = data.read_table([{"x": form.format(i), "y": 0} for i in range(10, 30)] * repeats, label="y")
     np.testing.assert_array_equal(found.examples["x"], np.tile(np.eye(20), (repeats, 1)))
 

@@ -59,7 +59,7 @@ def test_a_context_joins_the_instruction_and_is_not_lost_in_silence():
     rows = [{"instruction": "a", "input": context, "output": "b"} for context in ("", None, "c")]
     wanted = tokens([[ASK, SAY], [ASK, SAY], [ASK | {"content": "a\n\nc"}, SAY]])
     assert tokens(rows, text=("instruction", "input"), answer="output") == wanted
-    with pytest.warns(UserWarning, match="'input' is no part of the prompts"):
+    with pytest.warns(UserWarning, match="'input' is not included in the prompts"):
         without = tokens(rows, text="instruction", answer="output")
     assert without == tokens(rows, text=["instruction"], answer="output") != wanted
 
@@ -105,9 +105,9 @@ def test_a_row_is_cut_or_divided_whatever_the_first_row_is():
 @pytest.mark.parametrize(
     ("cell", "message"),
     [
-        ({"en": "a"}, r"is no text, but an object with the keys \['en'\]"),
-        (["a", "b"], "is no text and no conversation"),
-        (datetime.datetime(2024, 3, 1), "is no text, but the datetime 2024-03-01"),
+        ({"en": "a"}, r"is not text, but an object with the keys \['en'\]"),
+        (["a", "b"], "is neither text nor a conversation"),
+        (datetime.datetime(2024, 3, 1), "is not text, but the datetime 2024-03-01"),
         (b"\xff", "has bytes that are not UTF-8"),
         ([ASK | {"content": [{"type": "image_url"}]}], "has content of the type 'image_url'"),
         ([SAY | {"function_call": "{"}], "has tool calls in broken JSON"),
@@ -124,13 +124,13 @@ def test_a_cell_that_is_no_text_is_refused_with_its_row(cell, message, column):
 
 def test_bytes_and_half_characters_are_decoded_and_a_number_gets_a_warning():
     assert tokens([b"ab", "a\ud83d"]) == tokens(["ab", "a\ufffd"])
-    with pytest.warns(UserWarning, match="row 2: 'text' is 0.5, which is no text"):
+    with pytest.warns(UserWarning, match="row 2: 'text' is 0.5, which is not text"):
         tokens(["a", 0.5])
 
 
 @pytest.mark.parametrize(("cell", "text"), [(4, "4"), (True, "True"), (datetime.date(2024, 3, 1), "2024-03-01")])
 def test_an_answer_that_is_no_text_gets_a_warning(cell, text):
-    with pytest.warns(UserWarning, match="row 1: 'out' is .*, which is no text"):
+    with pytest.warns(UserWarning, match="row 1: 'out' is .*, which is not text"):
         assert tokens([{"text": "a", "out": cell}], answer="out") == tokens([[ASK, SAY | {"content": text}]])
 
 
@@ -199,7 +199,7 @@ def test_a_test_part_has_the_kind_of_labels_of_the_first():
     assert labelled([2, 3], like=labelled([0.5])).examples["y"].tolist() == [[2], [3]]
     with pytest.warns(UserWarning, match="counts as no label"):
         assert labelled(["B", -1], like=labelled(["a", "b"])).examples["y"].tolist() == [1, -100]
-    with pytest.raises(ValueError, match="row 1: 'y' is 0, but the first texts have no class"):
+    with pytest.raises(ValueError, match="row 1: 'y' is 0, but the training texts have no class"):
         labelled([0], like=labelled(["a", "b"]))
 
 
@@ -207,7 +207,7 @@ def test_a_test_part_has_the_kind_of_labels_of_the_first():
     ("labels", "of_model", "message"),
     [
         (["good", "Good"], (), "both 'Good' and 'good'"),
-        (["85%", "20%"], (), "like '20%', which are no plain numbers"),
+        (["85%", "20%"], (), "like '20%', which look like amounts or dates but are not plain numbers"),
         (["a", "b", "-"], (), "has '-'"),
         ([0, 1, 2, -1], (), "has '-1'"),
         ([0, 1, "one"], (), "row 3: 'y' is 'one', a class of its own"),

@@ -129,7 +129,7 @@ def test_a_template_sees_what_it_sees_in_transformers(tmp_path):
 
 @pytest.mark.parametrize(
     ("source", "words"),
-    [({"a": "", "b": ""}, "no default"), ("{% if", "no Jinja"), ("{{ 1 + 'a' }}", "template failed")],
+    [({"a": "", "b": ""}, "no default"), ("{% if", "not valid Jinja"), ("{{ 1 + 'a' }}", "template failed")],
 )
 def test_a_broken_template_stops_only_conversations(source, words, tmp_path):
     tokenizer = load(tmp_path, "gpt2", BYTE_LEVEL, chat_template=source)
@@ -145,8 +145,8 @@ def test_a_broken_template_stops_only_conversations(source, words, tmp_path):
         ({"tokenizer.json": {}}, {}, "damaged"),
         ({"vocab.txt": "version https://git-lfs"}, {}, r"no \[UNK\]"),
         ({"vocab.json": {"a": 0}}, {"tokenizer_class": "GPT2Tokenizer"}, "there is no merges.txt"),
-        (WORD_PIECES, {"tokenizer_class": "BertJapaneseTokenizer"}, "does not compute a BertJapaneseTokenizer"),
-        (WORD_PIECES, {"split_special_tokens": True}, "does not compute split_special_tokens"),
+        (WORD_PIECES, {"tokenizer_class": "BertJapaneseTokenizer"}, "cannot build a BertJapaneseTokenizer"),
+        (WORD_PIECES, {"split_special_tokens": True}, "does not support split_special_tokens"),
     ],
 )
 def test_files_that_would_be_misread_are_refused(files, options, words, tmp_path):

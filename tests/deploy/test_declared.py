@@ -123,7 +123,7 @@ def mechanism():
     [
         (lambda z: dp_sgd(noise=0.9 * z), "has the noise multiplier"),
         pytest.param(lambda z: dp_sgd(noise=z, epochs=2), "takes more local steps", marks=pytest.mark.slow),
-        pytest.param(lambda z: dp_sgd(noise=z), "draws them otherwise", marks=pytest.mark.slow),
+        pytest.param(lambda z: dp_sgd(noise=z), "a different batch sampling", marks=pytest.mark.slow),
     ],
 )
 def test_a_budget_refuses_a_method_that_would_spend_more(work, words):

@@ -104,7 +104,7 @@ def test_a_node_is_told_the_servers_frozen_model():
 
 
 def test_too_few_nodes_are_refused():
-    with pytest.raises(ValueError, match=r"wait_for=4\): 3 connected .*; start the others"):
+    with pytest.raises(ValueError, match=r"wait_for=4\): only 3 connected .* Start the other nodes"):
         deploy.flower.nodes(Loop(), wait_for=4, timeout=0.1)
 
 

@@ -143,7 +143,7 @@ def test_a_server_that_dies_between_two_exchanges_goes_on_with_restarted_nodes(t
     first, second = (deploy.here(make, PARAMS, POPULATION) for _ in range(2))
     with pytest.raises(KeyboardInterrupt):
         recorded(Dying(list(first._nodes.values())))
-    with pytest.raises(Exception, match="its memory lacks its client state"):
+    with pytest.raises(Exception, match="has no record of its client state"):
         recorded(second)
     for client, node in second._nodes.items():
         node.memory = first._nodes[client].memory

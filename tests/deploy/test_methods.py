@@ -118,7 +118,9 @@ def test_a_node_refuses_if_the_server_resumes_before_its_oldest_memory():
     for _ in range(5):
         states.append(jax.block_until_ready(method.round(states[-1], cohort, methods.KEY)[0]))
     jax.block_until_ready(method.round(states[2], cohort, methods.KEY))
-    with pytest.raises(ValueError, match="node 0: its memory lacks its client state after round 1,"):
+    with pytest.raises(
+        ValueError, match="node 0: the server continues after round 1, .* no record of its client state"
+    ):
         jax.block_until_ready(method.round(states[1], cohort, methods.KEY))
 
 
@@ -141,7 +143,7 @@ def test_a_node_whose_layers_have_other_operations_trains(monkeypatch):
 def test_a_node_of_another_method_or_learning_rate_is_told_so():
     nodes = deploy.here(functools.partial(methods.make, "fedavg"), problem.PARAMS, problem.POPULATION)
     method = methods.make("scaffold", deploy.over(nodes))
-    with pytest.raises(ValueError, match="of other shapes; build the same on both sides"):
+    with pytest.raises(ValueError, match="other array shapes than this node's. Build the same"):
         method.round(method.init(problem.PARAMS), problem.cohort_of([3], methods.WORK), methods.KEY)
     faster = local.sgd(problem.loss, optax.sgd(0.3), batch_size=4, epochs=2)
     method = algorithms.fedavg(faster, client_map=deploy.over(nodes))
@@ -159,7 +161,7 @@ def test_noise_on_one_side_between_other_versions_is_refused_only_if_the_node_la
         release.setattr("jfed.deploy._works._LAYERS", 1)
         nodes = deploy.here(functools.partial(fedavg, "this node"), problem.PARAMS, problem.POPULATION)
     method = fedavg("the server", deploy.over(nodes))
-    refused = pytest.raises(ValueError, match="node 3: only the server has noise at the clients")
+    refused = pytest.raises(ValueError, match="node 3: only the server's method adds differential privacy noise")
     with refused if who == "the server" else contextlib.nullcontext():
         method.round(method.init(problem.PARAMS), problem.cohort_of([3], methods.WORK), methods.KEY)
 

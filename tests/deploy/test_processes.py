@@ -221,7 +221,7 @@ def test_the_first_of_two_nodes_of_one_number_is_told(door):
 def test_a_wrong_key_is_refused_on_both_sides(capfd):
     (port,) = nodes.free_ports(1)
     ended = refused("the server there has another authkey", Fake(0), ("127.0.0.1", port), b"another key of the tests")
-    with pytest.raises(ValueError, match="0 connected within 1 seconds; start the others"):
+    with pytest.raises(ValueError, match="0 connected within 1 seconds. Start the other nodes"):
         with listening(1, port, timeout=1):
             pass
     assert ended() and "a process with another authkey was turned away" in capfd.readouterr().err
@@ -254,7 +254,7 @@ def test_a_node_that_compiles_is_not_late_and_one_that_sends_nonsense_comes_back
     assert others.exchange({1: asked(3, 1.0)}, 30)[1][0].tolist() == [2.0]
     said = capfd.readouterr().err
     assert "node 0 compiles" in said and "node 1 is back" in said
-    assert "node 1 sent a message without arrays of jfed" in said
+    assert "node 1 sent a message without arrays in jfed's format" in said
 
 
 def test_a_node_that_dies_within_an_answer_is_not_said_to_run_another_version(door, capfd):

@@ -93,7 +93,7 @@ def test_a_round_that_a_restarted_server_repeats_gets_the_same_update_and_costs_
 @pytest.mark.slow
 def test_a_file_that_is_lost_after_the_server_has_died_renews_no_budget(tmp_path):
     list(recorded(tmp_path / "run", NOISY, deploy.Here([with_budget().alike(ROWS[0], client=0)]), rounds=2))
-    with pytest.raises(ValueError, match="its memory lacks what it has spent of its privacy budget after round 2"):
+    with pytest.raises(ValueError, match="after round 2, .* no record of what it has spent of its privacy budget"):
         list(recorded(tmp_path / "run", NOISY, deploy.Here([with_budget().alike(ROWS[0], client=0)]), rounds=4))
 
 
@@ -123,7 +123,7 @@ def test_a_run_resumes_with_nodes_that_are_down_and_notices_other_rows(tmp_path)
     nodes = deploy.Here(sites[2:])
     rows = recorded(tmp_path / "run", fedavg(), nodes, rounds=4)
     nodes.__init__([first.alike(ROWS[1], client=1, rows=1)])
-    with pytest.raises(ValueError, match="node 1: it has 1 rows, and the run counts on 2"):
+    with pytest.raises(ValueError, match="node 1: it has 1 rows, but the run expects 2"):
         list(rows)
     nodes = deploy.Here(sites[:2])
     rows = recorded(tmp_path / "new", fedavg(), nodes, rounds=1)

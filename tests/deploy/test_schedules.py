@@ -18,7 +18,7 @@ ROUNDS, KEY, PARAMS, SIZES = 8, jax.random.key(0), np.zeros(4, np.float32), np.a
 ROWS = [np.random.default_rng(i).normal(2 * i, 1, (size, 4)).astype(np.float32) for i, size in enumerate(SIZES)]
 WORK = local.sgd(lambda w, x, key: ((w[None] - x) ** 2).sum(1), optax.sgd(0.05), batch_size=4)
 SAMPLER = sampling.full(steps=WORK.steps)
-CAUSES = "its memory lacks", "cannot be read", "budget is spent", "has lost its", "has damaged its", "metrics.jsonl"
+CAUSES = "has no record of", "cannot be read", "budget is spent", "has lost its", "has a damaged file", "metrics.jsonl"
 
 
 class Killed(BaseException):
@@ -187,4 +187,4 @@ def test_a_run_ends_in_the_model_of_its_absences_or_in_an_error_that_names_the_c
     for client, updates in machines.sent.items() if kind == "dp_sgd" else ():
         if len(updates) > ROUNDS:  # only if the server had counted none of them, and not in silence
             assert len(updates) - machines.renewed[client] <= ROUNDS
-            assert said.count(f"node {client}: its memory has no update yet") > 1
+            assert said.count(f"node {client}: its saved state records no earlier update") > 1

@@ -83,14 +83,18 @@ def test_a_malformed_answer_gives_no_wrong_sum(phase, flaw, counted, words, capf
 @pytest.mark.parametrize(
     ("phase", "change", "words"),
     [
-        ("share", lambda ids, keys, threshold: [ids[:2], keys[:2], 1], "a sum of 2 updates, and it demands 3"),
+        (
+            "share",
+            lambda ids, keys, threshold: [ids[:2], keys[:2], 1],
+            "a sum of 2 updates, but this node demands at least 3",
+        ),
         ("share", lambda ids, keys, threshold: [ids - 1, keys, threshold], "a node that cannot exist"),
         ("share", lambda ids, keys, threshold: [ids, keys[:, 1:], threshold], "have the shape"),
         ("mask", lambda ids, shares: [ids[:1], shares[:1]], "it sends nothing"),
         ("mask", lambda ids, shares: [ids], "malformed"),
-        ("unmask", lambda ids: [ids[:2]], "a sum of 2 updates, and it demands 3"),
+        ("unmask", lambda ids: [ids[:2]], "a sum of 2 updates, but this node demands at least 3"),
         ("unmask", lambda ids: [ids[1:]], "a sum that lacks this node"),
-        ("unmask", lambda ids: [ids[:4]], "too few for the others"),
+        ("unmask", lambda ids: [ids[:4]], "too few updates to protect the other nodes"),
     ],
 )
 def test_a_node_refuses_too_few_partners_and_malformed_requests(phase, change, words, capfd):
@@ -157,7 +161,7 @@ def test_nodes_join_no_sum_that_would_lack_a_share_of_their_noise():
     make = fedavg(summed_as=privacy.discrete_gaussian(clip=1.0, noise=0.01, fewest=7, clients=8))
     nodes = Watched(deploy.here(make, PARAMS, CLIENTS))
     nodes.reset(train=[0, 1])
-    with pytest.raises(ValueError, match="it needs answers from 7 of its nodes, and nodes 0, 1 gave none"):
+    with pytest.raises(ValueError, match="it needs answers from 7 of its nodes, and nodes 0, 1 did not answer"):
         trained(make(client_map=deploy.over(nodes, timeout=0.1)))
     assert list(nodes.answers) == ["train"]
 

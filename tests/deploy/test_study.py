@@ -223,7 +223,7 @@ def test_under_a_budget_a_refusal_quotes_no_cell(folder):
 def test_no_round_is_chosen_without_scores_and_no_simulation_is_continued(folder):
     study = studies.write_study(folder, sites=TWO, rounds=2, patience=1)
     sites = studies.sites_of(study, folder / "sites", **dict.fromkeys(TWO, {"shares_scores": False}))
-    with pytest.raises(ValueError, match="none can choose a round"):
+    with pytest.raises(ValueError, match="no scores by which to stop or to choose a round"):
         studies.deployed(study, "out", sites)
     studies.simulated(study, "simulated")
     with pytest.raises(ValueError, match="it holds a simulation"):

@@ -55,7 +55,7 @@ def test_a_wrong_certificate_or_key_is_refused_and_the_run_goes_on(tmp_path, cap
         with pytest.raises(ValueError, match="has another authkey"):
             deploy.run_node(echo(1), nodes.address, authkey=b"another key of the tests", tls=files[0])
         monkeypatch.setattr(_transport, "_HANDSHAKE", 0.1)
-        with pytest.raises(ValueError, match="takes only TLS; give tls= its certificate"):
+        with pytest.raises(ValueError, match="accepts only TLS connections. Give tls= the PEM file"):
             deploy.run_node(echo(1), nodes.address, authkey=KEY)
         assert list(nodes.rows()) == [0]
     said = capfd.readouterr().err
@@ -80,7 +80,7 @@ def test_a_node_may_trust_the_authority_or_only_the_certificate_that_it_has_sign
 
 
 def test_a_node_with_tls_does_not_join_a_server_without(tmp_path):
-    with serving(None) as nodes, pytest.raises(ValueError, match="TLS has failed .*; give tls= on both sides"):
+    with serving(None) as nodes, pytest.raises(ValueError, match="TLS has failed .* Give tls= on both sides"):
         deploy.run_node(echo(1), nodes.address, authkey=KEY, tls=certificates.make(tmp_path)[0])
 
 
@@ -124,7 +124,7 @@ def test_names_say_who_is_missing_and_admit_no_further_client(tmp_path):
                 pass
         with pytest.raises(ValueError, match="only the clients 0 to 1"):
             third.result()
-    for options, words in (({"names": ["a", "a"]}, "a different word"), ({"authority": tmp_path}, "need TLS")):
+    for options, words in (({"names": ["a", "a"]}, "a different name"), ({"authority": tmp_path}, "need TLS")):
         with pytest.raises(ValueError, match=words), deploy.listen(address, authkey=KEY, nodes=1, **options):
             pass
 
@@ -138,6 +138,6 @@ def test_files_and_contexts_that_cannot_serve_are_refused_at_once(tmp_path):
             pass
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = False
-    for tls, words in ((trusting, "does not check"), (files[1], "cannot be loaded"), (True, "give the PEM file")):
+    for tls, words in ((trusting, "does not check"), (files[1], "cannot be loaded"), (True, "Give the PEM file")):
         with pytest.raises(ValueError, match=words):
             deploy.run_node(echo(0), ("127.0.0.1", 0), authkey=KEY, tls=tls, timeout=0.1)

@@ -47,7 +47,7 @@ def test_only_the_missing_nodes_are_asked_again_until_enough_have_answered(monke
 
 def test_a_round_that_lacks_a_node_for_the_timeout_ends_the_run(monkeypatch):
     nodes = Simulated(monkeypatch, is_gone=lambda client, now: client == 2)
-    with pytest.raises(ValueError, match="round 1 could not train, .* node 2 gave none within 100 seconds"):
+    with pytest.raises(ValueError, match="round 1 could not train, .* node 2 did not answer within 100 seconds"):
         nodes.round(needed=3)
     assert TIMEOUT <= nodes.now < 1.1 * TIMEOUT
 
@@ -98,7 +98,7 @@ def test_a_discarded_sum_is_tried_again(phase):
 def test_a_sum_whose_masks_the_server_began_to_remove_is_repeated_only_with_the_same_nodes():
     model, _ = trained(losing({"mask": [7], "unmask": range(4)}, {}))
     np.testing.assert_allclose(model, UPDATES[:7].mean(0), rtol=1e-6)
-    with pytest.raises(ValueError, match="it needs 8 nodes to its end, and has lost node 7"):
+    with pytest.raises(ValueError, match="it needs 8 nodes to stay until its end, and has lost node 7"):
         trained(losing({"unmask": range(4)}, {"mask": [7]}))
     assert list(secure()[0].requests["unmask"]) == [4, 5, 6, 7]  # of the first attempt
 

@@ -52,11 +52,13 @@ def without(options, name):
 
 def fixes_in(message, options):
     """The options after each fix that a message names, as a user reads it."""
-    reason, _, advice = re.sub(r"cannot have it: .*(?=Try |Give it)", "", message).partition(": ")
+    reason, _, advice = re.sub(r"cannot have this guarantee: .*(?=Try |Give it)", "", message).partition(": ")
     about = [name for name in options if name in reason] or [name for name in options if name in message] or [*options]
     fixes = [options | {name: value} for name, value in re.findall(r"(?:Try|[Gg]ive it) (\w+)=([\w:]+)", advice)]
-    fixes += [options | {"attack": name} for name in re.findall(r"take one such as (\w+)", advice)]
-    if "take quantize with 2 bits or more" in advice:
+    fixes += [
+        options | {"attack": name} for name in re.findall(r"Use an attack on local training, such as (\w+)", advice)
+    ]
+    if "use quantize with 2 bits or more" in advice:
         fixes += [options | {"uplink": name} for name in ("quantize:2", "random_k:0.5", "count_sketch:3,8", "rotate")]
     if re.search("[Ll]eave it out|to the other methods only", advice):
         fixes.append(without(options, about[0]))

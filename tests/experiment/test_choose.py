@@ -80,10 +80,13 @@ def test_a_value_at_either_end_of_those_tried_is_told_but_not_one_of_a_single_va
     [
         (
             lambda: run.sweep_table(made_up([[0.1]]), "loss"),
-            r"metric='loss'\): the sweep evaluated \['accuracy'\]; name",
+            r"metric='loss'\): the sweep evaluated \['accuracy'\], but not this metric. Give one",
         ),
         (lambda: run.best_setting(made_up([[0.1]]), "accuracy", order=sum), r"order must be max or min"),
-        (lambda: run.best_setting(made_up([[math.nan]]), "accuracy"), r"no setting ended finite; sweep lower"),
+        (
+            lambda: run.best_setting(made_up([[math.nan]]), "accuracy"),
+            r"no setting ended with a finite value.* Sweep lower",
+        ),
         (lambda: run.quickest_setting(made_up([[0.1]]), "loss", 0.5), r"quickest_setting\(metric='loss'\): the sweep"),
         (
             lambda: run.quickest_setting(made_up([[0.1]]), "accuracy", 0.5, at="seconds"),

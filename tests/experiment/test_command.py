@@ -118,7 +118,7 @@ def test_a_file_gives_the_options_of_a_command_line_which_comes_before_it(name, 
     [
         ("a.yaml", "rounds: 1\nrounds: 2", "rounds is given twice"),
         ("a.yaml", "- fedavg", "options by name"),
-        ("a.toml", "methods: [fedavg]", "it is no TOML .*line 1"),
+        ("a.toml", "methods: [fedavg]", "is not valid TOML .*line 1"),
         ("a.ini", "", "must end in .toml"),
     ],
 )

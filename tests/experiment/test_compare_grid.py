@@ -174,5 +174,5 @@ def test_runs_that_began_before_that_stage_could_be_tuned_resume_with_their_one_
 
 @pytest.mark.parametrize("options", [{"test": TEST}, {"test": 0.25, "validation": TEST}])
 def test_an_adaptation_that_no_validation_example_would_show_is_not_tuned(options):
-    with pytest.raises(ValueError, match="no value of any method to tune"):
+    with pytest.raises(ValueError, match="not a hyperparameter of any method that jfed is able to tune"):
         cells_of(["fedbabu"], model="mlp:8", tune={"fine_tune_epochs": [0, 5]}, **options)

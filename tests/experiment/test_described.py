@@ -63,7 +63,7 @@ def test_a_change_is_named_and_one_flag_accepts_and_records_it(out):
     assert change in with_share(out, 0.25, "moved.py").caption
     with pytest.raises(ValueError, match="rounds was 2, is 1.*To train it anew, give --retrain-changed"):
         with_share(out, 0.25, "moved.py", rounds=1, accept_changes=True)
-    with pytest.raises(ValueError, match="model was .*sets its runs aside.$"):
+    with pytest.raises(ValueError, match="model was .*sets the old runs aside.$"):
         with_share(out, 0.25, "moved.py", model="mlp:2", accept_changes=True)
 
 

@@ -119,7 +119,8 @@ def test_the_row_of_gossip_has_the_bytes_for_one_partner(capsys):
 
 
 @pytest.mark.parametrize(
-    ("method", "value", "words"), [("fsdp", "a1000", "Give one of t4, a100_40gb"), ("fedavg", True, "fedavg is none")]
+    ("method", "value", "words"),
+    [("fsdp", "a1000", "Give one of t4, a100_40gb"), ("fedavg", True, "fedavg is not one")],
 )
 def test_what_it_cannot_count_is_refused(method, value, words):
     options = {name: x for name, x in OPTIONS.items() if name != "devices" or method == "fsdp"}
@@ -182,7 +183,7 @@ def test_a_strategy_that_cannot_fit_is_refused_with_a_mesh_that_then_trains(monk
     with monkeypatch.context() as patched, pytest.raises(ValueError, match="a step of ring needs") as refusal:
         patched.setattr(costs, "compiled", None)
         run.compare(["ring"], "config.json", "tokens.npy", **options)
-    (fix,) = re.findall(r"Take (mesh:\S+), which fits", str(refusal.value))
+    (fix,) = re.findall(r"Use (mesh:\S+), which fits", str(refusal.value))
     result = run.compare({"named": fix, "auto": "auto"}, "config.json", "tokens.npy", **options)
     assert (
         result["named"]["loss"] == result["auto"]["loss"]

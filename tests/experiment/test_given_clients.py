@@ -96,8 +96,8 @@ def test_index_lists_give_the_nodes_of_a_graph_their_owners():
         ({"partition": [[0], [240]]}, "client 1: it has the row 240, and the training set has the rows 0 to 239"),
         ({"partition": [[0], [-1]]}, "it has the row -1"),
         ({"partition": OWNERS[:-1]}, "239 owners for 240 training examples"),
-        ({"partition": [[0.5]]}, "no list of whole numbers"),
-        ({"partition": {"0": {"train": [1]}}}, "no list of whole numbers"),
+        ({"partition": [[0.5]]}, "not a list of whole numbers"),
+        ({"partition": {"0": {"train": [1]}}}, "not a list of whole numbers"),
         ({"partition": LISTS, "num_clients": 5}, "the partition has 3 clients"),
         ({"partition": "absent.json"}, "there is no such file"),
     ],
@@ -134,14 +134,14 @@ def test_a_partition_and_a_validation_set_may_be_named_in_a_file(mine):
     values = {"train": f"{mine}examples", "test": TEST}
     assert clients_of(partition=f"{mine}lists", **values).size.tolist() == [4, 6, 20]
     assert clients_of(partition=f"{mine}rule", num_clients=3, **values).examples["y"].tolist() == sorted([0, 1, 2] * 10)
-    with pytest.raises(ValueError, match="it makes 3 clients. Give num_clients=3"):
+    with pytest.raises(ValueError, match=r"it makes 3 clients, but num_clients is \d+. Give num_clients=3"):
         clients_of(partition=f"{mine}rule", num_clients=4, **values)
     [cell] = cells_of(["fedavg"], validation=f"{mine}examples", tune={"learning_rate": [0.1, 1.0]})
     assert cell.clients.for_tuning()[1]["x"].shape == (30, 4)
 
 
 def test_an_option_that_an_object_of_a_file_cannot_take_is_refused(mine):
-    with pytest.raises(ValueError, match="label=.*it is not for the Population"):
+    with pytest.raises(ValueError, match="label=.*does not apply to the Population"):
         reading.read(f"{mine}clients", 0.2, {"label": "y"})
 
 
@@ -185,11 +185,11 @@ def test_the_value_255_in_masks_is_no_label_beside_values_that_count_up(mine):
 
 
 def test_rows_of_several_clients_get_a_warning():
-    with pytest.warns(messages.DoubtfulData, match="lists 2 rows once more"):
+    with pytest.warns(messages.DoubtfulData, match="lists 2 rows more than once"):
         clients_of(partition=[[0, 1, 2], [1, 2, 3]])
 
 
 def test_a_partition_is_refused_for_a_table_that_is_sorted_by_time(tmp_path):
     (tmp_path / "rows.csv").write_text("day,x,y\n" + "".join(f"{40 - row},{row},{row % 2}\n" for row in range(40)))
-    with pytest.raises(ValueError, match="`time` sorts the rows that it numbers"):
+    with pytest.raises(ValueError, match="`time` sorts the rows, which changes their numbers"):
         reading.read(tmp_path / "rows.csv", None, {"label": "y", "time": "day", "partition": [range(40)]})

@@ -163,7 +163,7 @@ def test_a_model_without_a_logit_for_a_test_class_is_refused():
         (counted_table(-1), {}, "may mean a missing value.*task='classification'"),
         (arrays([1, 2, 3]), {"test": TEST}, r"labels \['0'\], and no example here has \['3'\]"),
         (TOKENS, {"model": None}, "metric='rmse'"),
-        (table([1, 2, 3]), {"test": arrays([1, 2, 2])}, "read as class numbers, but are labels too"),
+        (table([1, 2, 3]), {"test": arrays([1, 2, 2])}, "read as class indices from 0, but .* also has them as labels"),
     ],
 )
 def test_labels_with_two_readings_are_warned_of(train, values, words):
@@ -287,7 +287,7 @@ def task_for_mae(labels):
 
 
 def test_a_regression_refuses_the_mark_for_no_label():
-    with pytest.raises(ValueError, match="has the label -100"):
+    with pytest.raises(ValueError, match="the label -100 marks unlabelled examples"):
         task_for_mae([3, 5, -100])
     assert task_for_mae(np.float32([3, 5, -100])).is_regression and task_for_mae([3, -50, -100]).is_regression
 
@@ -317,14 +317,16 @@ def test_the_summary_of_a_table_counts_what_is_split_and_shows_how_columns_were_
 def test_a_class_number_beyond_the_words_of_a_table_is_a_warning():
     train = table(["a", "b", "b"])
     assert cell_of(train, arrays([0, 1, 1], slice(240, None)))
-    with pytest.warns(messages.DoubtfulData, match=r"class number 2, but \['a', 'b'\] end with 1"):
+    with pytest.warns(
+        messages.DoubtfulData, match=r"class number 2, but the training classes \['a', 'b'\] are numbered 0 to 1"
+    ):
         cell_of(train, arrays([1, 2, 2], slice(240, None)))
 
 
 def test_texts_beside_integer_arrays_are_their_spellings_or_refused():
     cell = cell_of(arrays([0, 1, 1]), arrays(["False", "True", "True"], slice(240, None)))
     np.testing.assert_array_equal(cell.clients.test["y"], Y[240:] > 0)
-    with pytest.raises(ValueError, match="the label 'cat', but the training set numbers"):
+    with pytest.raises(ValueError, match="the label 'cat', but the training set has numeric labels"):
         cell_of(arrays([0, 1, 1]), arrays(["cat", "dog", "dog"], slice(240, None)))
 
 

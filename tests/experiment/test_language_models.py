@@ -230,7 +230,10 @@ def test_windows_stay_within_their_clients_and_the_last_are_held_out():
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"model": Bigram(22)}, "has the token 22, and the model 22 logits. Let the model take an argument vocab_size"),
+        (
+            {"model": Bigram(22)},
+            "has the token id 22, but the model has only 22 logits. Let the model take an argument vocab_size",
+        ),
         ({"train": "wide.bin"}, "token_dtype=.?uint32"),
         ({"batch_size": 40}, "36 windows of 6 tokens to train on, fewer than a batch"),
         ({"length": 300}, "246 tokens are not enough for an example"),
@@ -240,7 +243,7 @@ def test_windows_stay_within_their_clients_and_the_last_are_held_out():
         ({"model": str(tiny_models.FOLDER / "gpt2"), "tokenizer": "bytes"}, "was trained with its own"),
         ({"hold_out": 0}, "hold_out"),
         ({"model": "llama:width=10,heads=4"}, "4 heads must divide its width of 10"),
-        ({"model": "gpt2:key_heads=2"}, "it has no key_heads"),
+        ({"model": "gpt2:key_heads=2"}, "takes no argument key_heads"),
         ({"gradient_accumulation_steps": 2, "accumulate": 2}, "it multiplies one batch_size"),
         ({"model": "two_nn"}, "no logits for each token"),
         ({"model": "distilgpt2"}, "named as in openai-community/gpt2"),
@@ -250,10 +253,10 @@ def test_windows_stay_within_their_clients_and_the_last_are_held_out():
         ({"optimizer": "adamw:learning_rate=0.1"}, "Give the option learning_rate"),
         ({"optimizer": lambda learning_rate: optax.adamw(learning_rate), "weight_decay": 0.1}, "ignore weight_decay"),
         ({"lr_schedule": optax.cosine_decay_schedule(1e-3, 100)}, "must begin at 1, not 0.001"),
-        ({"methods": ["pipeline"], "accumulate": 2}, "times 8 microbatches it must divide"),
+        ({"methods": ["pipeline"], "accumulate": 2}, "accumulate times 8 microbatches must divide"),
         ({"optimizer": "adamx"}, "do you mean adam"),
-        ({"optimizer": optax.adam(0.1)}, "learning_rate.*no value of any method"),
-        ({"methods": ["mesh:data=2,pipe=3"]}, "its axes take 6 devices, and there are 4. Give devices=6"),
+        ({"optimizer": optax.adam(0.1)}, "learning_rate.*not used by any method"),
+        ({"methods": ["mesh:data=2,pipe=3"]}, "axes multiply to 6 devices, and there are 4. Give devices=6"),
         ({"model": "transformer:width=65536,layers=1"}, r"a step of ring needs .* No mesh of these devices fits"),
     ],
 )
@@ -268,7 +271,7 @@ def test_what_cannot_train_is_refused_before_anything_is_written(values, message
 def test_activations_that_do_not_fit_do_with_the_microbatches_that_are_named(monkeypatch):
     monkeypatch.setattr(_machine, "host_memory", lambda: 2e5)
     options = {"train": "input.txt", "batch_size": 128, "devices": 1, "rounds": 1}
-    with pytest.raises(ValueError, match=r"Take mesh:microbatches=\d+, which fits") as refusal:
+    with pytest.raises(ValueError, match=r"Use mesh:microbatches=\d+, which fits") as refusal:
         compared(["single"], **options)
     assert compared({"it": re.findall(r"mesh:\w+=\d+", str(refusal.value))[0]}, **options)["it"]["device_bytes"] < 2e5
 
@@ -312,11 +315,11 @@ def test_a_foreign_tokenizer_is_refused_and_one_with_a_few_other_tokens_gets_a_w
         return folder
 
     foreign, alike = with_reversed(40), with_reversed(0)
-    with pytest.raises(ValueError, match="gpt2 was trained with other numbers for .* Leave out the tokenizer"):
+    with pytest.raises(ValueError, match="gpt2 was trained with other token ids .* Leave out the tokenizer"):
         read(foreign)
-    with pytest.warns(messages.DoubtfulModel, match="other numbers"):  # so that its runs can resume
+    with pytest.warns(messages.DoubtfulModel, match="other token ids"):  # so that its runs can resume
         read(foreign, prior=Prior(begun=Encoding()))
     with warnings.catch_warnings(action="error", category=messages.DoubtfulModel):
         assert read(alike) == str(alike)
-    with pytest.warns(messages.DoubtfulModel, match="other numbers for 2 of 50"):
+    with pytest.warns(messages.DoubtfulModel, match="other token ids than this tokenizer's for 2 of its 50"):
         read(with_reversed(2))

@@ -74,7 +74,7 @@ def test_what_it_cannot_do_or_has_changed_is_refused(tmp_path):
     with pytest.raises(ValueError, match="their own order"):
         compared(sampler=lambda: lambda population, key, t: EXAMPLES)
     for values in ({"forget": [1]}, {"hold_out": [0]}, {"result": "validation"}):
-        with pytest.raises(ValueError, match=f"{min(values)}=.*decided its examples"):
+        with pytest.raises(ValueError, match=f"{min(values)}=.*has fixed training and test examples"):
             compared(**values)
     compared()
     compared()

@@ -210,7 +210,7 @@ def test_a_method_that_needs_objects_of_the_users_names_them(name):
 
 @pytest.mark.parametrize("name", ON_NODES)
 def test_a_method_for_nodes_refuses_other_examples(name):
-    with pytest.raises(ValueError, match=f"{name}.*(nodes of a graph|no graph neural network)"):
+    with pytest.raises(ValueError, match=f"{name}.*(nodes of a graph|not a graph neural network)"):
         _checks.traced(cell_of(name), "accuracy", 1)
 
 

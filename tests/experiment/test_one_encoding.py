@@ -110,12 +110,12 @@ def test_a_new_category_a_new_missing_value_and_a_further_column_are_named(start
     later = ROWS.replace({"ward": {"c": "d"}, "dose": {4: np.nan}}).assign(age=1.0)
     with caplog.at_level(logging.INFO, "jfed"):
         cell_of(later, start_from=start, **LABEL)
-    for note in "'ward' has the new words ['d']", "'dose' is missing", "no input for the columns ['age']":
+    for note in "'ward' has the new categories ['d']", "'dose' is missing", "no input for the columns ['age']":
         assert note in caplog.text
 
 
 def test_a_renamed_column_keeps_its_place_with_a_warning(start):
-    with pytest.warns(messages.DoubtfulData, match="its column 'mg' is taken for 'dose'"):
+    with pytest.warns(messages.DoubtfulData, match="the column 'dose' is missing, so 'mg' at its position is used"):
         cell_of(ROWS.rename(columns={"dose": "mg"}), start_from=start, **LABEL)
 
 
@@ -286,4 +286,4 @@ def test_a_validation_file_is_written_as_the_training_file_is(tmp_path):
 def test_a_column_that_the_public_table_lacks_is_named(caplog):
     with caplog.at_level(logging.INFO, "jfed"):
         cell = cell_of(ROWS, ROWS, public_data=ROWS.drop(columns="ward"), **LABEL)
-    assert cell.workload.encoding.features == ["dose"] and "it lacks the columns ['ward']" in caplog.text
+    assert cell.workload.encoding.features == ["dose"] and "the public table lacks the columns ['ward']" in caplog.text

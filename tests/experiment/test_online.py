@@ -194,12 +194,12 @@ def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_sco
 @pytest.mark.parametrize(
     "values, words",
     [
-        ({"train": FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5))}, "which is no time"),
+        ({"train": FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5))}, "which is not a time"),
         ({"online": "soon"}, "length of a period"),
         ({"online": 0}, "length of a period"),
         ({"train": FRAME.assign(when=202_007 + DAY + 88 * (DAY > 5)), "online": 1}, "has dates. Give a duration"),
         ({"summarise": lambda state: {}}, "takes no `evaluate`, `summarise`"),
-        ({"privacy": "central:8", "public_data": FRAME, "audit": 100}, "Run it without online"),
+        ({"privacy": "central:8", "public_data": FRAME, "audit": 100}, "Leave out online, or leave out audit"),
         ({"online": 3}, "has dates. Give a duration"),
         ({"train": FRAME.assign(when=DAY)}, "has no dates from which to count days"),
         ({"train": FRAME.drop(columns="when"), "time": ...}, "it counts rows"),

@@ -94,7 +94,7 @@ def test_on_the_census_it_is_within_a_point_of_pooled_training_and_beats_each_pa
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"parties": ...}, "say whose columns"),
+        ({"parties": ...}, "which party has which columns"),
         ({"parties": ["a=0,1", "b=1,2,3"]}, "two parties"),
         ({"parties": ["a=0", "b=1,2"]}, "'3' has no party"),
         ({"parties": ["a=0,9", "b"]}, "no feature '9'"),

@@ -148,13 +148,13 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         ("fedavg", {"deadline": 1, "clock": "exponential:1"}, "Leave one of them out"),
         ("fedavg", {"train_when": "chargin"}, "do you mean charging"),
         ("fedavg", {"fleet": systems.servers(5)}, "Fleet of 6 devices"),
-        (lambda work, **options: algorithms.fedavg(work), {"secure_sum": 2}, "does not sum by it"),
-        (lambda work, **options: algorithms.fedavg(work), {"privacy": "central:8"}, "other than through the noise"),
-        (lambda work, **options: algorithms.fedavg(work), {"privacy": "local:8"}, "other than through the noise"),
+        (lambda work, **options: algorithms.fedavg(work), {"secure_sum": 2}, "does not use the secure sum"),
+        (lambda work, **options: algorithms.fedavg(work), {"privacy": "central:8"}, "data without the DP noise"),
+        (lambda work, **options: algorithms.fedavg(work), {"privacy": "local:8"}, "data without the DP noise"),
         (
             lambda work, loss: algorithms.fedavg(local.gradient(loss)),
             {"privacy": "example:8,sampling=false"},
-            "other than through the noise",
+            "data without the DP noise",
         ),
     ],
 )
@@ -191,7 +191,7 @@ def test_nothing_of_a_client_reaches_the_saved_model_through_the_preparation_of_
         return cell.blueprint, cell.workload.request.data.rules._replace(client=None), cell
 
     with pytest.raises(
-        ValueError, match="the categories and the moments for standardising of all clients without noise"
+        ValueError, match="the categories and the moments for standardising, computed on .* all clients without noise"
     ):
         prepared(ROWS)
     public = write_table(tmp_path / "public.csv", ROWS[:9])
@@ -216,7 +216,7 @@ def test_nothing_of_a_client_reaches_the_saved_model_through_the_preparation_of_
 
 def test_a_vocabulary_or_the_features_of_a_graph_that_were_counted_on_the_clients_are_refused():
     words = data.read_words([{"who": i % 2, "text": "a b"} for i in range(9)], client="who")
-    for values, message in (({}, "would hold the vocabulary"), ({"public_data": "test"}, "has been counted")):
+    for values, message in (({}, "would contain the vocabulary"), ({"public_data": "test"}, "has been counted")):
         with pytest.raises(ValueError, match=message):
             planned(["fedavg"], None, words, {"privacy": "local:8"} | values)
     graph = graphs.from_arrays(TRAIN["x"], TRAIN["y"], np.arange(240).reshape(-1, 2))

@@ -133,7 +133,7 @@ def test_a_client_has_some_ways_with_the_same_number_of_shots():
     counts = [np.unique(labels[owner == i], return_counts=True)[1] for i in range(100)]
     assert {len(own) for own in counts} == {2, 3, 4, 5}
     assert {tuple(np.unique(own)) for own in counts} == {(3,), (4,)}
-    with pytest.raises(ValueError, match="take fewer clients"):
+    with pytest.raises(ValueError, match="use fewer clients"):
         data.ways_and_shots(KEY, labels, num_clients=100)
 
 

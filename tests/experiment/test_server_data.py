@@ -48,11 +48,11 @@ def test_a_method_says_that_it_needs_it_and_then_learns(tmp_path, method):
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"server_data": 0.1, "hold_out": 1}, "that hold_out hides"),
-        ({"server_data": 1.5}, "0.1 is usual"),
+        ({"server_data": 0.1, "hold_out": 1}, "that the option hold_out should hide"),
+        ({"server_data": 1.5}, "between 0 and 1, such as 0.1"),
         (
             {"server_data": 0.1, "train": lambda seed: data.population(small_comparisons.TRAIN, [40] * 6)},
-            "same for all seeds",
+            "needs fixed training examples",
         ),
         ({"server_data": 0.1, "privacy": "central:8"}, "Leave out server_data"),
     ],

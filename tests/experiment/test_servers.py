@@ -37,7 +37,7 @@ def test_a_shared_rate_stays_with_the_method_that_has_one_unless_a_server_is_nam
 def test_a_method_that_has_its_own_server_names_a_fix_that_works():
     cells = cells_of(["fedavg:server=none", "fedprox", "federated:server_rate=3"], server="sgd:momentum=0.5")
     assert list(map(two_steps, cells)) == [None, [2, 2], [6, 6]] and all(cell.made() for cell in cells)
-    with pytest.raises(ValueError, match="its server_rate and server_momentum, or take the method federated"):
+    with pytest.raises(ValueError, match="along with server_rate and server_momentum, or use the method federated"):
         cells_of(["fedavg:server_rate=3"])[0].made()
 
 
@@ -68,7 +68,7 @@ def test_a_server_may_come_from_a_file(tmp_path):
     [
         ({"server": "adagrad", "server_momentum": 0.5}, "would ignore it"),
         ({"server": "sgd:2", "server_rate": 3}, "would ignore it"),
-        ({"server": optax.sgd(1.0), "server_rate": 3}, "no value of any method"),
+        ({"server": optax.sgd(1.0), "server_rate": 3}, "not used by any method"),
         ({"server": "adan"}, "do you mean adam"),
         ({"server": 3}, "or server_rate"),
         ({"server_rate": -1}, "server_rate=1"),

@@ -121,7 +121,7 @@ def test_a_function_of_the_mesh_is_a_strategy_and_gets_augmented_batches(tmp_pat
 @pytest.mark.parametrize(
     ("method", "values", "message"),
     [
-        ("fedavg", {}, "fedavg is no strategy"),
+        ("fedavg", {}, "fedavg is not a strategy"),
         ("ring", {"devices": 9}, r"this process has 8. Call jfed.mesh.use_cores\(9\)"),
         ("ring", {"batch_size": 30}, "multiple of 4, such as 32"),
         ("ring", {"partition": "dirichlet:0.1"}, "draws its batches from all examples"),
@@ -129,7 +129,7 @@ def test_a_function_of_the_mesh_is_a_strategy_and_gets_augmented_batches(tmp_pat
         ("ring", {"local_steps": None}, "ring needs a value"),
         ("ring", {"epochs": 2}, "Leave epochs out"),
         ("fsdp", {"workers": 2}, "Give devices"),
-        ("ring", {"work": lambda loss: None}, "no clients' work"),
+        ("ring", {"work": lambda loss: None}, "local training of clients, but .* has no clients"),
         (
             lambda loss, mesh: parallel.zero1(loss, optax.sgd(0.1), workers=mesh),
             {"clip": 1.0},

@@ -162,11 +162,14 @@ def test_a_run_that_diverges_harms_no_other_and_is_never_best():
         (lambda: swept(mesh=mesh.make((2,)), axis="rows"), r"sweep\(axis='rows'\): the mesh has axes \('clients',\)"),
         (lambda: swept(seeds_at_once=0), r"sweep\(seeds_at_once=0\)"),
         (lambda: swept(every=0), r"sweep\(every=0\)"),
-        (lambda: swept(every=3), r"sweep\(every=3\): every must divide rounds=4; choose"),
+        (lambda: swept(every=3), r"sweep\(every=3\): every must divide rounds=4, .* Change `every`"),
         (lambda: swept(memory=-1), r"sweep\(memory=-1\)"),
-        (lambda: swept(memory=1), r"sweep\(memory=1\): one setting alone needs .*; raise memory, or use"),
+        (
+            lambda: swept(memory=1),
+            r"sweep\(memory=1\): one setting alone needs .* Raise `memory`, or train fewer clients",
+        ),
         (lambda: swept(judge=lambda w: {"w": w}), r"sweep\(evaluate\): metric 'w' has shape \(1000,\)"),
-        (lambda: swept(judge=None), r"sweep\(evaluate=None\): there is no metric; give a function"),
+        (lambda: swept(judge=None), r"sweep\(evaluate=None\): there is no metric .* Give `evaluate`, a function"),
     ],
 )
 def test_bad_input_is_an_error_of_one_line(call, message):

@@ -125,14 +125,16 @@ def test_another_argument_with_such_examples_is_warned_of(values, tmp_path):
     def ours(work, validation=None, public=None):
         return algorithms.fedavg(work)
 
-    with pytest.raises(messages.DoubtfulComparison, match="ours is flattered, since its argument (validation|public)"):
+    with pytest.raises(
+        messages.DoubtfulComparison, match="ours are too optimistic, since its argument (validation|public)"
+    ):
         compared([ours], tmp_path, client_map=..., **values)
 
 
 @pytest.mark.parametrize("public", [TEST["x"], collections.namedtuple("Pair", "x y")(**TEST)], ids=["array", "pair"])
 def test_so_is_one_that_is_bound_to_the_method(public, tmp_path):
     ours = functools.partial(lambda work, public: algorithms.fedavg(work), public=public)
-    with pytest.raises(messages.DoubtfulComparison, match="ours is flattered, since its argument public"):
+    with pytest.raises(messages.DoubtfulComparison, match="ours are too optimistic, since its argument public"):
         compared({"ours": ours}, tmp_path, client_map=...)
 
 

@@ -143,7 +143,7 @@ def test_a_long_code_with_a_decimal_point_is_not_rounded_to_its_neighbour():
 def test_a_missing_category_that_the_first_table_lacks_is_named(cell, capsys):
     first = data.read_table(ROWS.assign(ward=["north", "south"] * 10), **LABEL)
     data.read_table(ROWS[:2].assign(ward=["north", cell]), like=first)
-    assert re.search("'ward' is .*, and gets 0 for each word", capsys.readouterr().err)
+    assert re.search("'ward' is .*, and gets 0 in all its one-hot features", capsys.readouterr().err)
 
 
 def test_a_data_set_of_hugging_face_takes_a_test_file_by_its_name(tmp_path):

@@ -253,7 +253,9 @@ def test_a_wrapped_round_in_python_trains_as_it_does_alone(tmp_path):
     result = compared(methods, tmp_path, rounds=2, clock="per_step:0.01")
     for column in ("loss", "bytes_up", "simulated_seconds"):
         np.testing.assert_array_equal(result["wrapped"][column], result["plain"][column])
-    with pytest.raises(ValueError, match="hides in_python, whose round is Python. Make it by algorithms.wrapped"):
+    with pytest.raises(
+        ValueError, match="hides in_python, whose round is Python. Build the wrapper with algorithms.wrapped"
+    ):
         compared([through_function(in_python, by_hand)], tmp_path / "by hand")
 
 
@@ -269,7 +271,7 @@ def test_clients_in_python_are_trained_timed_and_tested_alike_in_every_wrapper(m
     for label in methods:
         np.testing.assert_equal(dict(result[label]) | {"seconds": 0}, dict(result["plain"]) | {"seconds": 0})
     assert len(set(_caveats.by_row(result, _columns.keys_of(result)))) == 1
-    with pytest.raises(ValueError, match="hides .*, whose round is Python. Make it by algorithms.wrapped"):
+    with pytest.raises(ValueError, match="hides .*, whose round is Python. Build the wrapper with algorithms.wrapped"):
         compared([through_function(make, by_hand)], tmp_path / "by hand")
 
 

@@ -38,7 +38,7 @@ def add(monkeypatch, *wrappers):
 
 
 def test_one_entry_gives_compare_a_new_option_that_changes_a_method_and_identifies_its_runs(monkeypatch, tmp_path):
-    with pytest.raises(ValueError, match="no value of any method"):
+    with pytest.raises(ValueError, match="not used by any method"):
         cells_of(["fedavg"], damping=0.5)
     add(monkeypatch, DAMPING)
     by_hand = {"method": "fedavg", "uplink": optax.scale(0.5), "cohort": 6}

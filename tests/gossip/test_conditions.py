@@ -98,8 +98,8 @@ def test_a_record_is_replayed():
         (lambda: conditions.lost_messages(EVERYONE, 1.5), r"rate=1.5"),
         (lambda: conditions.failed_links(EVERYONE, 0.1, rounds=0), "rounds must be a whole number"),
         (lambda: conditions.joining(EVERYONE, first=0.5), "rounds are whole numbers"),
-        (lambda: conditions.recorded(EVERYONE, np.ones((2, 3, 3))), r"give \[T, n, n\] of bool"),
-        (lambda: arriving(conditions.recorded(EVERYONE, np.ones((2, 3, 3), bool)), 1), "there are 40"),
+        (lambda: conditions.recorded(EVERYONE, np.ones((2, 3, 3))), r"boolean array of shape \[rounds, peers, peers\]"),
+        (lambda: arriving(conditions.recorded(EVERYONE, np.ones((2, 3, 3), bool)), 1), "has 40 peers"),
     ],
 )
 def test_bad_input_is_refused(make, says):

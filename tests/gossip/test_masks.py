@@ -230,7 +230,7 @@ BOTH = robust.robust(MASKED, robust.clipped(1.0))
         (lambda: MASKED(topology.chain(4)), "peer 0 receives from peer 1 only, and would see"),
         (lambda: MASKED(topology.one_peer_exponential(4)), "peer 0 receives from peer 1 only in round 0"),
         (lambda: MASKED(topology.from_matrix([[0.5, 1.0], [0.5, 0.0]])), "row 0 adds up to 1.5"),
-        (lambda: jax.eval_shape(lambda: mixed(MASKED, TORUS, jnp.zeros((N, 2), int))), "leaf of int32"),
+        (lambda: jax.eval_shape(lambda: mixed(MASKED, TORUS, jnp.zeros((N, 2), int))), "an array of int32"),
         pytest.param(
             lambda: trace(choco_gossip(TORUS, compressor=HALF, step_size=0.1, mixing=MASKED)),
             "codes or changes",

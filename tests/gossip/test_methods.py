@@ -103,11 +103,11 @@ def test_matrices_that_a_method_cannot_do_with_are_refused_by_name():
         gossip.d2(GRADIENT, RING)
     with pytest.raises(ValueError, match="changes, with a period of 3"):
         gossip.d2(GRADIENT, topology.one_peer_exponential(8))
-    with pytest.raises(ValueError, match="no tree"):
+    with pytest.raises(ValueError, match="not a tree"):
         gossip.relay(GRADIENT, RING)
     with pytest.raises(ValueError, match="peer 0 gives its own model no weight"):
         gossip.push_sum(None, topology.from_matrix(np.roll(np.eye(3), 1, 0)))
-    with pytest.raises(ValueError, match="give one of jfed.gossip.topology"):
+    with pytest.raises(ValueError, match="Make one with jfed.gossip.topology"):
         gossip.dpsgd(GRADIENT, W)
 
 

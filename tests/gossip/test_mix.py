@@ -223,7 +223,7 @@ def test_blocks_find_every_row_that_is_received():
 
 
 def test_peers_that_devices_do_not_divide_are_refused():
-    with pytest.raises(ValueError, match="take 20"):
+    with pytest.raises(ValueError, match="such as 20"):
         mix.on_mesh(mesh.make((4,), ("peers",)))(topology.ring(17))
     with pytest.raises(ValueError, match="axis"):
         mix.on_mesh(mesh.make((4,), ("clients",)))

@@ -523,14 +523,17 @@ def half():
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: topology.from_matrix(half()), r"row 1 adds up to 0.8, not 1 \(nor do the columns\); divide each row"),
+        (
+            lambda: topology.from_matrix(half()),
+            r"row 1 adds up to 0.8, not 1, and the columns fail too. Divide each row",
+        ),
         (lambda: topology.from_matrix([np.eye(3), half()]), "row 1 of round 1 adds up to 0.8"),
         (lambda: topology.from_matrix([[1.5, -0.5], [0, 1]]), "row 0 gives peer 1 the weight -0.5"),
         (lambda: topology.from_matrix([[np.nan, 1], [0, 1]]), "row 0 gives peer 0 the weight nan"),
         (lambda: topology.from_matrix(np.ones((2, 3))), "of shape"),
         (
             lambda: graph.check_rows("f", topology.from_matrix(topology.push(np.tri(3)))),
-            "f.*: row 0 adds up to 0.333333",
+            "f.*: in the mixing matrix, row 0 adds up to 0.333333",
         ),
         (
             lambda: graph.check_columns("f", topology.from_matrix(topology.uniform(np.tri(3)))),
@@ -538,7 +541,7 @@ def half():
         ),
         (
             lambda: graph.check_symmetric("f", topology.directed_ring(3)),
-            "row 0 gives peer 1 0.5, and row 1 gives peer 0 0;",
+            "row 0 gives peer 1 the weight 0.5, and row 1 gives peer 0 the weight 0. Use",
         ),
         (lambda: graph.check_static("f", topology.one_peer_exponential(8)), "period of 3 rounds"),
         (lambda: topology.metropolis([[0, 1], [0, 0]]), "peer 0 receives from peer 1, which does not receive from it"),
@@ -552,20 +555,23 @@ def half():
         (lambda: topology.star(4, weights=lambda adjacent: adjacent / 4), "row 0 adds up to 0.75"),
         (lambda: topology.lazy(topology.ring(4), 0), "share must be a finite number above 0"),
         (lambda: topology.lazy(topology.ring(4), 1.5), "share must lie in"),
-        (lambda: topology.hypercube(12), r"power of 2; take 8, or exponential\(12\)"),
+        (lambda: topology.hypercube(12), r"power of 2. Use n=8, or use exponential\(12\)"),
         (lambda: topology.ring(0), "n must be a whole number of at least 1"),
         (lambda: topology.torus(2, 2.0), "columns must be"),
         (
             lambda: topology.erdos_renyi(50, 0.0, seed=0),
-            r"none of 100 graphs drawn is connected; take a probability above",
+            r"100 random graphs .* none of them is connected. Use a probability above",
         ),
         (lambda: topology.erdos_renyi(9, 1.2, seed=0), "probability must lie in"),
         (lambda: topology.erdos_renyi(9, 0.9, seed=-1), "probability=0.9, seed=-1.: seed must be a whole number"),
-        (lambda: topology.random_regular(5, 3, seed=0), "n degree even"),
+        (lambda: topology.random_regular(5, 3, seed=0), r"n \* degree must be even"),
         (lambda: topology.random_regular(4, 4, seed=0), "degree must be below n"),
-        (lambda: topology.random_regular(6, 1, seed=0), "none of 100 graphs drawn is connected; take a degree"),
+        (lambda: topology.random_regular(6, 1, seed=0), "100 random graphs .* none of them is connected. Use a degree"),
         (lambda: topology.small_world(8, 3, 0.1, seed=0), "even and below n"),
-        (lambda: topology.geometric(50, 0.01, seed=0), "none of 100 graphs drawn is connected; try 0.22"),
+        (
+            lambda: topology.geometric(50, 0.01, seed=0),
+            "100 random graphs .* none of them is connected. Use a radius of about 0.22",
+        ),
         (lambda: topology.geometric(50, 0, seed=0), "radius must be a finite number above 0"),
         (lambda: topology.base_graph(5, 0), "degree must be a whole number of at least 1"),
         (lambda: topology.random_matchings(4, 2, seed=0.5), "seed must be a whole number"),
@@ -580,9 +586,9 @@ def half():
         ),
         (
             lambda: topology.smallest_eigenvalue(topology.exponential(5)),
-            "row 0 gives peer 2 0.25, and row 2 gives peer 0 0;",
+            "row 0 gives peer 2 the weight 0.25, and row 2 gives peer 0 the weight 0. Use",
         ),
-        (lambda: topology.smallest_eigenvalue(topology.random_matchings(4, 2, seed=0)), "it changes"),
+        (lambda: topology.smallest_eigenvalue(topology.random_matchings(4, 2, seed=0)), "this graph changes"),
     ],
 )
 def test_what_makes_no_sense_is_refused_in_one_line(call, message):

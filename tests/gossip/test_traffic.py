@@ -103,7 +103,7 @@ def test_a_ledger_tells_links_apart():
     assert by_edge == expected
     later = jax.tree.map(lambda x: np.asarray(x)[3:], found)
     assert ledger.by_edge(graph, later, start=3) == {(j, i): MODEL for t, j, i, _ in topology.edges(graph) if t == 0}
-    with pytest.raises(ValueError, match="does not tell links apart"):
+    with pytest.raises(ValueError, match="was not recorded per edge"):
         ledger.by_edge(graph, found._replace(edges=()))
 
 

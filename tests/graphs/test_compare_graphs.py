@@ -64,11 +64,11 @@ def test_openfgl_splits_each_class_of_each_client_and_fedgcn_takes_the_split_of_
 @pytest.mark.parametrize(
     ("values", "words"),
     [
-        ({"model": "two_nn"}, "no graph neural network"),
+        ({"model": "two_nn"}, "not a graph neural network"),
         ({"augment": "flip"}, "lie in a graph"),
         ({"shift": "noise:0.1"}, "lie in a graph"),
         ({"attack": "backdoor", "attackers": 1}, "lie in a graph"),
-        ({"test": "other.csv"}, "it is a share"),
+        ({"test": "other.csv"}, "for a graph it must be a share"),
         ({"protocol": "moon"}, "data without edges"),
         ({"graph": MOLECULES, "protocol": "openfgl"}, "the nodes of a graph"),
         ({"graph": MOLECULES, "partition": "metis"}, "nodes of one"),

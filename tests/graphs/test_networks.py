@@ -189,7 +189,7 @@ def test_dp_sgd_is_refused_for_nodes_and_not_for_whole_graphs():
         (GCN, SMALL.x, "inputs without edges"),
         (GCN, graphs.examples(MOLECULES)["x"], "Give pool='sum'"),
         (graphs.gcn(6, 3), NODES, "Give num_features=5"),
-        (graphs.gat(5, 3), graphs.with_neighbour_sums(NODES), "Take the model gcn"),
+        (graphs.gat(5, 3), graphs.with_neighbour_sums(NODES), "Use the model gcn"),
         (
             graphs.network(models.from_pair(lambda key: (), lambda w, block: block.x)),
             graphs.examples(MOLECULES)["x"],

@@ -60,7 +60,7 @@ def test_a_split_may_be_masks_or_numbers():
     [
         ({"edges": [(1, 4)]}, "4, outside 0 to 3"),
         ({"edges": [(-1, 2)]}, "outside"),
-        ({"edges": [(0.5, 2)]}, "no integers"),
+        ({"edges": [(0.5, 2)]}, "not integers"),
         ({"edges": np.eye(4)}, "csr_array"),
         ({"x": [0, np.nan, 0, 0]}, "node 1 has a NaN"),
         ({"x": np.eye(3)}, "shape"),

@@ -89,13 +89,13 @@ def test_tu_graphs_that_each_number_their_nodes_anew_are_reported(tmp_path, caps
 def test_a_node_of_a_temporal_tu_set_has_its_first_and_last_label(tmp_path):
     graph = readers.read(write_tu(tmp_path, node_labels="0, 0\n0, 0, 12, 1\n0, 1\n0, 1, 3, 0, 4, 0\n0, 0"))
     assert graph.x[:4].tolist() == [[1, 0, 1, 0], [1, 0, 0, 1], [0, 1, 0, 1], [0, 1, 1, 0]]
-    with pytest.raises(ValueError, match="no matrix"):
+    with pytest.raises(ValueError, match="not a matrix of numbers"):
         readers.read(write_tu(tmp_path, node_labels="0, 0\n0\n0, 1\n0, 1\n0, 0"))
 
 
 def test_one_of_several_tu_targets_is_chosen_by_label(tmp_path):
     write_tu(tmp_path, graph_labels=None, graph_attributes="0.5, 1.5\n2.5, 3.5")
-    with pytest.raises(ValueError, match="2 targets; choose one by label=, from 0 to 1"):
+    with pytest.raises(ValueError, match="2 targets. Choose one with label=, a column number from 0 to 1"):
         readers.read(tmp_path)
     assert readers.read(tmp_path, label="1").y.tolist() == [1.5, 3.5]
 
@@ -108,7 +108,7 @@ def test_tu_graphs_without_nodes_are_left_out_with_their_labels(tmp_path):
 @pytest.mark.parametrize("edges", ["1 2\n3\t4", "1,2,\r\n3,4,\r\n", "1.0e+00,2.0e+00\n3.0e+00,4.0e+00"])
 def test_tu_edges_may_be_written_by_other_programs(tmp_path, edges):
     assert readers.read(write_tu(tmp_path, A=edges)).edges.tolist() == [[0, 1], [2, 3]]
-    with pytest.raises(ValueError, match="no matrix"):
+    with pytest.raises(ValueError, match="not a matrix of numbers"):
         readers.read(write_tu(tmp_path, A="1.5, 2"))
 
 
@@ -143,7 +143,7 @@ def test_other_data_are_no_graphs(tmp_path):
 
 @pytest.mark.parametrize("option", ["label", "edges"])
 def test_options_of_other_formats_are_refused(tmp_path, option):
-    with pytest.raises(ValueError, match=f"{option}=.*leave it out"):
+    with pytest.raises(ValueError, match=f"{option}=.*Remove {option}="):
         readers.read(write_tu(tmp_path), **{option: "a"})
 
 

@@ -91,9 +91,9 @@ def test_ids_with_spaces_need_another_separator(read):
         ({"edges": "3 1 2\n1 2"}, "line 2"),
         ({"nodes": "id,topic\na,x\nb,y", "edges": "c,d\na,b"}, "no known node"),
         ({"nodes": NODES + "1,5,a"}, "line 5.*one row"),
-        ({"nodes": ",key,topic\n1,2,a\n2,3,b\n3,1,a"}, "may hold the ids"),
+        ({"nodes": ",key,topic\n1,2,a\n2,3,b\n3,1,a"}, "may contain the ids"),
         ({"part": "age"}, "write train"),
-        ({"task": "regression"}, "words"),
+        ({"task": "regression"}, "has text such as"),
         ({"like": 1}, "does not apply"),
     ],
 )
@@ -147,10 +147,10 @@ def test_a_split_among_the_features_and_a_class_of_minus_one_warn(read, rows, wo
 def test_two_columns_of_nodes_that_give_other_edges_are_a_question(read):
     nodes = "{},{},topic\n1,3,b\n2,1,a\n3,2,a\n"
     for names in (("row", "paper"), ("id", "paper_id")):
-        with pytest.raises(ValueError, match="may hold the ids of the nodes; name one by node="):
+        with pytest.raises(ValueError, match="may contain the ids of the nodes. Name the right one with node="):
             read(nodes.format(*names))
         assert read(nodes.format(*names), node=names[1]).edges.tolist() == PATH
-    with pytest.warns(messages.DoubtfulData, match="'id' is taken for its name"):
+    with pytest.warns(messages.DoubtfulData, match="'id' is used because of its name"):
         read(nodes.format("id", "rank"))
     assert read(nodes.format("rank", "id"), node="id").edges.tolist() == PATH
     assert read("id,patient_id,topic\n3,1,b\n1,2,a\n2,3,a\n4,3,b\n").edges.tolist() == PATH
@@ -159,6 +159,6 @@ def test_two_columns_of_nodes_that_give_other_edges_are_a_question(read):
 
 def test_the_times_of_edges_are_not_their_ends_and_a_second_pair_is_named(read):
     assert read(edges="start,end,u,v\n2,3,3,1\n1,3,1,2\n").edges.tolist() == PATH
-    with pytest.warns(messages.DoubtfulData, match="may also join .'from', 'to'."):
+    with pytest.warns(messages.DoubtfulData, match="columns .'from', 'to'. may also be the two ends"):
         read(edges="from,to,source,target\n2,3,3,1\n1,3,1,2\n")
     assert read(edges="from,to,source,target\n2,3,3,1\n1,3,1,2\n", ends=["source", "target"]).edges.tolist() == PATH

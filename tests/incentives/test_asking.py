@@ -30,7 +30,7 @@ def test_own_uncertainty_is_that_of_the_model_a_client_would_send():
     np.testing.assert_allclose(found[np.asarray(data.owner(problem.POPULATION)) == 3], expected, atol=1e-5)
     chosen = incentives.most_uncertain(found, problem.POPULATION, 2)
     assert chosen.sum() == np.minimum(problem.SIZES, 2).sum()
-    with pytest.raises(ValueError, match="that of row 0 is NaN"):
+    with pytest.raises(ValueError, match="the uncertainty of row 0 is NaN"):
         incentives.most_uncertain(np.nan * found, problem.POPULATION, 2)
 
 
@@ -43,7 +43,7 @@ def test_a_split_network_is_uncertain_about_people_whom_its_party_lacks():
         work, net.apply, data.population(rows, [2]), params, KEY, client_map=vectorised()
     )
     np.testing.assert_allclose(found, [0, np.log(2)], atol=1e-6)
-    with pytest.raises(ValueError, match="take its own `loss`"):
+    with pytest.raises(ValueError, match="has its own loss. Use model.loss"):
         models.cross_entropy(net)(params, rows)
 
 

@@ -89,7 +89,7 @@ def test_a_coalition_is_worth_what_its_members_train():
         train, sampling.full(steps=lambda size: size), jnp.sqrt, num_clients=3, at_once=3
     )
     np.testing.assert_allclose(value(incentives.coalitions(3)), np.sqrt(np.arange(8)), rtol=1e-6)
-    with pytest.raises(ValueError, match=r"give \[M, 3\]"):
+    with pytest.raises(ValueError, match=r"of shape \[coalitions, 3\]"):
         value(np.ones((2, 4), bool))
 
 

@@ -90,7 +90,7 @@ def test_the_loss_over_all_examples_is_augmented_once():
 @pytest.mark.parametrize(
     ("augment", "examples", "message"),
     [
-        ("crop_flip", {"x": X}, "give a function"),
+        ("crop_flip", {"x": X}, "augment must be a function"),
         (noise, {"image": X}, 'have no "x"'),
         (lambda key, x: (x + jnp.roll(x, 1, 0)) / 2, {"x": X}, "mixes the examples"),
     ],

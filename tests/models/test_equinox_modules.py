@@ -129,7 +129,7 @@ def test_batch_norm_in_a_compiled_loop_is_refused_since_padding_would_count():
         return lambda x, state: jax.lax.fori_loop(0, 2, lambda _, both: f(*both), (x, state))
 
     model = models.from_equinox(lambda key: Net(key, around=looped))
-    with pytest.raises(ValueError, match="Call BatchNorm outside it"):
+    with pytest.raises(ValueError, match="Call BatchNorm outside (scan|while)"):
         jax.eval_shape(model.apply, model.init(KEY), X, KEY, jnp.arange(7) < 5)
 
 

@@ -56,7 +56,7 @@ def test_lenet_gn_takes_colour_images_of_any_size_and_has_the_parameters_counted
     ("make", "message"),
     [
         (lambda: models.two_nn(num_features=0), r"two_nn\(num_features=0\).*product of an example's shape"),
-        (lambda: models.fedavg_cnn(num_classes=1.5), r"fedavg_cnn\(num_classes=1.5\).*number of labels"),
+        (lambda: models.fedavg_cnn(num_classes=1.5), r"fedavg_cnn\(num_classes=1.5\).*number of classes"),
         (lambda: models.lenet_gn((3, 28, 1)), r"lenet_gn\(image_shape=\(3, 28, 1\)\).*use two_nn"),
         (lambda: models.mlp(3), r"mlp\(\*sizes=\(3,\)\).*write mlp\(784, 10\)"),
     ],

@@ -43,7 +43,7 @@ def test_a_question_is_answered_by_the_template_and_the_settings_of_generation(t
     tiny_models.update(
         folder / "generation_config.json", eos_token_id=[2, whole[6]], repetition_penalty=9.0, num_beams=4
     )
-    with pytest.warns(UserWarning, match="does not compute num_beams"):
+    with pytest.warns(UserWarning, match="ignores num_beams"):
         found = models.complete(*models.pretrained(folder), data.tokenizer(folder), "who", tokens=8)
     assert found == [tokenizer.decode(whole[:6])] != [tokenizer.decode(whole)]
 
@@ -54,7 +54,7 @@ def test_a_question_is_answered_by_the_template_and_the_settings_of_generation(t
         (models.classify, TEXTS, "load it with classes="),
         (models.embed, ["a", float("nan")], "text 1 is nan"),
         (models.embed, {"text": TEXTS}, "give one column"),
-        (models.embed, [[5, 6]], "is no text"),
+        (models.embed, [[5, 6]], "is not a text"),
         (models.complete, [], "at least one text"),
         (models.complete, ["a", ""], "text 1 is empty"),
     ],

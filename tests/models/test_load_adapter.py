@@ -61,15 +61,15 @@ def test_each_pair_has_its_own_rank_and_scale(tmp_path):
     ("shapes", "settings", "words"),
     [
         ({}, {"r": 2, "rank_pattern": {"q_proj": 4}}, "has the rank 2, and adapter_config.json says 4"),
-        ({}, {"use_dora": True}, "does not compute use_dora"),
-        ({}, {"init_lora_weights": "pissa"}, "does not compute init_lora_weights='pissa'"),
+        ({}, {"use_dora": True}, "does not support the adapter setting use_dora"),
+        ({}, {"init_lora_weights": "pissa"}, "does not support the adapter setting init_lora_weights='pissa'"),
         ({}, {"peft_type": "IA3"}, "its peft_type is 'IA3'"),
         ({}, {"base_model_name_or_path": "/no/such/model"}, "give its name or folder as base="),
         ({}, {"task_type": "SEQ_CLS"}, "saved without its head"),
         ({"lm_head": (16, 2, 64)}, {}, "has no LoRA matrices"),
         ({QUERY: (0, 2, 32)}, {}, "its tensors are empty"),
         ({QUERY: (8, 2, 32)}, {}, "give the right model as base="),
-        ({QUERY.replace("0", "2"): (16, 2, 32)}, {}, "has no place for its 'model.layers.2"),
+        ({QUERY.replace("0", "2"): (16, 2, 32)}, {}, "changes 'model.layers.2.*base model does not have"),
     ],
 )
 def test_an_adapter_that_would_be_computed_wrongly_is_refused(shapes, settings, words, tmp_path):
@@ -80,7 +80,7 @@ def test_an_adapter_that_would_be_computed_wrongly_is_refused(shapes, settings, 
 
 def test_pretrained_names_the_function_for_adapters(tmp_path):
     written(tmp_path, {QUERY: (16, 2, 32)})
-    with pytest.raises(ValueError, match="load it by models.load_adapter"):
+    with pytest.raises(ValueError, match="Load it with models.load_adapter"):
         models.pretrained(tmp_path)
     both = tiny_models.copied(tmp_path, "llama")
     written(both, {QUERY: (16, 2, 32)}, base_model_name_or_path="/moved")

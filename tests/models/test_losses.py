@@ -118,8 +118,12 @@ def test_squared_error_is_the_mean_over_an_examples_outputs():
 @pytest.mark.parametrize(
     ("loss", "y", "message"),
     [
-        (cross_entropy, jnp.zeros((4, 6)), r"cross_entropy\(y of shape \(4, 6\)\).*one integer label a prediction"),
-        (cross_entropy, jnp.zeros((4, 1), int), r"cross_entropy\(y of shape \(4, 1\)\).*y\[..., 0\] of a column"),
+        (cross_entropy, jnp.zeros((4, 6)), r"cross_entropy\(y of shape \(4, 6\)\).*one integer label per prediction"),
+        (
+            cross_entropy,
+            jnp.zeros((4, 1), int),
+            r"cross_entropy\(y of shape \(4, 1\)\).*y\[..., 0\] for a single column",
+        ),
         (metrics, jnp.zeros(4), r"metrics\(y of dtype float32\).*y.astype\('int32'\).*use squared_error"),
         (squared_error, jnp.zeros(4), r"squared_error\(y of shape \(4,\)\).*reshape y"),
     ],

@@ -172,7 +172,7 @@ def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(
     with pytest.warns(UserWarning, match="is now in .*previous_model"):
         models.save_adapter(tmp_path, part, params)
     assert not (tmp_path / "config.json").exists()
-    with pytest.warns(UserWarning, match="this is the model in"):
+    with pytest.warns(UserWarning, match="loads the earlier model in"):
         assert models.pretrained(tmp_path)[0].architecture == part.model.architecture
     assert models.load_adapter(tmp_path / "previous_adapter")[1].keys() == params.keys()
 

@@ -125,19 +125,25 @@ def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda model, params: models.lora(model, params, at="q_proj"), "no path has this name; choose among.*query"),
+        (
+            lambda model, params: models.lora(model, params, at="q_proj"),
+            "no parameter path contains this name. Choose among.*query",
+        ),
         (lambda model, params: models.lora(model, params, at=lambda path: False), "selects no matrix"),
         (lambda *_: models.cross_entropy(tiny_models.load("dinov2")[0])((), {"x": 0}), "load it with classes="),
         (lambda model, params: models.only(model, params, ()), "selects no parameter"),
         (lambda model, params: models.lora(models.lora(model, params), params), "models.together"),
         (lambda model, params: models.adapters(models.two_nn(), params), "models.pretrained"),
-        (lambda model, params: models.lora(models.two_nn(), params, dropout=0.1), "leave it out"),
+        (lambda model, params: models.lora(models.two_nn(), params, dropout=0.1), "Remove the dropout argument"),
         (
             lambda model, params: models.lora(model, params).apply(params, None),
             "block_0/attention_out/bias has the shape",
         ),
         (lambda *given: models.lora(*given).merged(models.lora(*given, rank=4).init(KEY)), r"\(16, 4\) in the params"),
-        (lambda *given: models.together(a=models.only(*given, "bias"), b=models.only(*given, "norm")), "two parts"),
+        (
+            lambda *given: models.together(a=models.only(*given, "bias"), b=models.only(*given, "norm")),
+            "two of the PEFT modules both train",
+        ),
     ],
 )
 def test_mistakes_name_their_cure(make, words):

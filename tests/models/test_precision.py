@@ -302,7 +302,7 @@ def test_gradients_are_as_near_to_float32_as_those_of_torch_autocast(dtype):
     [
         (LINE, "fp16", "'bfloat16'"),
         (LINE, jnp.int8, "'bfloat16'"),
-        (models.mlp, "float16", "its maker"),
+        (models.mlp, "float16", "function that builds the model"),
         (Linen(), "float16", "from_linen"),
     ],
 )

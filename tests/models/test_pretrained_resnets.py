@@ -96,9 +96,9 @@ TIMM = {"model_type": None, "pretrained_cfg": {}}
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"downsample_in_bottleneck": True}, "does not compute downsample_in_bottleneck=True"),
+        ({"downsample_in_bottleneck": True}, "does not support downsample_in_bottleneck=True"),
         ({"depths": [1, 10**9]}, "more than 1000 blocks"),
-        ({"depths": [1, 1]}, "'encoder.stages.1.layers.1.*is no part of the model"),
+        ({"depths": [1, 1]}, "'encoder.stages.1.layers.1.*is not part of the architecture"),
         ({"depths": [2, 2]}, "lack the tensor 'encoder.stages.0.layers.1"),
         ({"hidden_sizes": [4, 16]}, "another shape than config.json implies"),
         ({"hidden_sizes": [4, "8"]}, "have a wrong one"),

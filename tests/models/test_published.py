@@ -124,7 +124,7 @@ def test_generation_continues_prompts_of_two_lengths_as_transformers_does(name):
 def test_long_texts_get_the_other_angles_of_longrope():
     (model, params), (x, kept) = tiny_models.load("phi3"), tiny_models.expected("phi3")
     tiny_models.assert_same_logits(logits(model, params, np.tile(x[:1], 3)), kept["long_logits"], 1e-5)
-    with pytest.raises(ValueError, match="LongRoPE.*take tokens=9"):
+    with pytest.raises(ValueError, match="LongRoPE.*Use tokens=9"):
         models.generate(model, params, x[:1], tokens=10)
 
 
@@ -230,9 +230,9 @@ def test_an_adapter_changes_the_stored_matrices_as_peft_would(name, tmp_path):
 def test_what_a_format_cannot_hold_is_refused(tmp_path):
     model, params = tiny_models.load("gpt2")
     for part, save, words in [
-        (models.adapters(model, params), models.save_pretrained, "no place for block_0/adapter"),
-        (models.only(model, params, "bias"), models.save_adapter, "it has no factors"),
-        (models.lora(model, params, trains="norm"), models.save_adapter, "differs from the published model"),
+        (models.adapters(model, params), models.save_pretrained, "contain block_0/adapter.*cannot store"),
+        (models.only(model, params, "bias"), models.save_adapter, "has no LoRA matrices to save"),
+        (models.lora(model, params, trains="norm"), models.save_adapter, "differs from the pretrained model"),
     ]:
         with pytest.raises(ValueError, match=words):
             save(tmp_path, part, tiny_models.trained(part))
@@ -253,11 +253,11 @@ def test_older_names_of_tensors_are_read(copy_of):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"model_type": "t5"}, "its model_type is 't5'; take a model of one of gpt2"),
-        ({"hidden_act": "mish"}, "does not compute the activation 'mish'"),
-        ({"rope_parameters": {"rope_type": "yarn"}}, "does not compute rope_type='yarn'"),
-        ({"quantization_config": {"bits": 4}}, "does not compute quantization_config"),
-        ({"use_bidirectional_attention": True}, "does not compute use_bidirectional_attention"),
+        ({"model_type": "t5"}, "its model_type is 't5', which jfed does not support. .* these types: gpt2"),
+        ({"hidden_act": "mish"}, "does not support the activation 'mish'"),
+        ({"rope_parameters": {"rope_type": "yarn"}}, "does not support rope_type='yarn'"),
+        ({"quantization_config": {"bits": 4}}, "does not support its quantization_config"),
+        ({"use_bidirectional_attention": True}, "does not support use_bidirectional_attention"),
         ({"use_sliding_window": True, "layer_types": ["chunked_attention"] * 2}, "layer_types with 'chunked"),
         ({"num_hidden_layers": 10**9}, "only up to 1000"),
         ({"head_dim": 10**12}, "lacks a setting or has a wrong one"),
@@ -267,7 +267,7 @@ def test_older_names_of_tensors_are_read(copy_of):
         ({"vocab_size": 62}, "embed_tokens.weight' has the shape"),
         ({"architectures": ["Qwen2ForSequenceClassification"]}, "lack the head of Qwen2ForSeq.*give classes="),
         ({"num_hidden_layers": 3}, "lack the tensor 'layers.2"),
-        ({"num_hidden_layers": 1}, "'layers.1.input_layernorm.weight' is no part"),
+        ({"num_hidden_layers": 1}, "'layers.1.input_layernorm.weight', which is not part"),
         ({"hidden_size": None}, "lacks a setting or has a wrong one"),
     ],
 )
@@ -287,7 +287,7 @@ def test_damaged_and_missing_files_are_named(copy_of):
     (folder / "model.safetensors").symlink_to("blob")
     with pytest.raises(ValueError, match="is a broken link"):
         models.pretrained(folder)
-    with pytest.raises(ValueError, match="no folder and no name of a model"):
+    with pytest.raises(ValueError, match="neither a folder nor a valid Hugging Face model name"):
         models.pretrained(folder / "absent")
 
 
@@ -301,7 +301,7 @@ def test_damaged_and_missing_files_are_named(copy_of):
         (lambda model, params: models.generate(model, params, [[5]], top_k=3), "give key="),
         (lambda model, params: models.generate(*tiny_models.load("bert"), [[5]]), "does not predict the next token"),
         (lambda model, params: tiny_models.load("gpt2", side=8), "reads texts"),
-        (lambda model, params: tiny_models.load("vit", side=10), "multiple of a patch"),
+        (lambda model, params: tiny_models.load("vit", side=10), "multiple of the model's patch size"),
     ],
 )
 def test_mistakes_name_their_cure(call, words):

@@ -89,5 +89,5 @@ def test_quantised_matrices_are_not_trained():
         models.only(model, params, "block_1")
     with pytest.raises(ValueError, match="are frozen"):
         parallel.published(model)
-    with pytest.raises(ValueError, match="take 8 or 4"):
+    with pytest.raises(ValueError, match="bits must be 8 or 4"):
         tiny_models.load("gpt2", bits=16)

@@ -112,7 +112,7 @@ def test_a_module_of_a_users_declares_its_units_and_keeps_its_head_and_statistic
 
 
 def test_a_module_of_a_users_with_layer_norm_is_refused_whatever_its_name():
-    with pytest.raises(ValueError, match="GroupNorm and LayerNorm, which mix channels; take BatchNorm"):
+    with pytest.raises(ValueError, match="GroupNorm and LayerNorm, which mix channels, with BatchNorm"):
         models.with_units(models.from_linen(Linen(mixes=True), ROWS), LAYERS, ROWS)
 
 
@@ -138,7 +138,7 @@ def test_an_image_that_is_flattened_with_channels_first_is_refused():
     ("layers", "words"),
     [
         ({"a": (None, "x")}, "no entry covers 'b'"),
-        ({"a": (None, "x"), "b": ("x", None), "c": None}, "no parameters are below 'c'"),
+        ({"a": (None, "x"), "b": ("x", None), "c": None}, "no parameters under the path 'c'"),
         ({"a": ("x", "x"), "b": ("x", None)}, "'x' has 4 units on axis 1 of a, and 5 on axis 0 of a"),
         ({"a": (None, 4)}, r"give \(inputs, outputs\)"),
     ],

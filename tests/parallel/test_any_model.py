@@ -45,7 +45,7 @@ def expected(name):
 def test_three_steps_of_adam_equal_those_of_one_device(name, where):
     sizes, options = MESHES[where]
     method, _ = assert_trains_as_one_device(*model_of(name), sizes, expected=expected(name), **options)
-    assert "computes these whole" not in str(parallel.explain(method))
+    assert "computes them in full" not in str(parallel.explain(method))
 
 
 @slow
@@ -315,7 +315,7 @@ def test_patterns_override_the_plan_and_what_stays_whole_is_named():
     method = method_of(*model_of("transformer"), {"tensor": 2}, splits={"tokens": None, "block_*.up.kernel": 0})
     dims = dimensions(method)
     assert dims["tokens/embedding"] is None and dims["block_0/up/kernel"] == dims["block_1/up/kernel"] == 0
-    assert "stay whole: tokens/embedding" in str(parallel.explain(method))
+    assert "replicated instead of sharded: tokens/embedding" in str(parallel.explain(method))
 
 
 @slow
@@ -369,7 +369,7 @@ def test_only_activations_cross_a_cut():
     assert f"for one of {plan.microbatches} microbatches; the bubble is {100 * plan.bubble:.0f} %" in str(plan)
     assert plan.stages[0]["sends"] == 8 * 6 * 16 * 4 and plan.sent["pipe"] == 16 * 6 * 16 * 4 + 32 * 16 * 4
     plan = parallel.explain(method_of(*model_of("U-Net"), {"pipe": 2}, cuts=["Dense_1"]))
-    assert plan.stages[0]["sends"] == 8 * 8 * 8 * 4 * 4 and not any("lends" in note for note in plan.notes)
+    assert plan.stages[0]["sends"] == 8 * 8 * 8 * 4 * 4 and not any("sends a copy" in note for note in plan.notes)
 
 
 def penalised(params, batch, key):
@@ -384,11 +384,11 @@ def summed_loss(params, batch, key):
     ("sizes", "options", "message"),
     [
         ({"pipe": 8}, {}, r"cut into 6 stages, not 8.*mesh.make\(\(2, 4\), \('data', 'pipe'\)\)"),
-        ({"tensor": 5}, {}, r"no matrix with a side that 5 divides. Take mesh.make\(\(5,\), \('data',\)\)"),
+        ({"tensor": 5}, {}, r"no weight matrix .* divisible by 5, .* Use mesh.make\(\(5,\), \('data',\)\)"),
         ({"sequence": 2}, {}, "can use the axes data, pipe, tensor"),
         ({"pipe": 2}, {"schedule": functools.partial(schedules.interleaved, chunks=4)}, "at most 3 chunks"),
         ({"pipe": 2}, {"loss": penalised, "memory": 6000}, "decay weights in the optimizer"),
-        ({"data": 3}, {}, "take a multiple of 6"),
+        ({"data": 3}, {}, "a batch size that is a multiple of 6"),
         ({"pipe": 2}, {"cuts": ["dense_7"]}, "no parameter has the name 'dense_7'"),
         ({"pipe": 2}, {"cuts": []}, "Name the 1 layers"),
         ({"pipe": 2}, {"cuts": ["dense_0"]}, "would be empty"),

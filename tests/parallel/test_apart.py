@@ -173,7 +173,7 @@ def toy(block=lambda params, h: h + params[None], leave=lambda params, h, batch:
 def test_a_layered_model_whose_examples_influence_each_other_gets_a_warning():
     model = toy(lambda params, h: h - h.mean(0, keepdims=True) + params[None])
     method = parallel.on_mesh(model, optax.sgd(RATE), mesh=mesh.make((2,), ("data",)))
-    with pytest.warns(UserWarning, match="in its `block` examples influence"):
+    with pytest.warns(UserWarning, match="in the function `block`, the examples influence"):
         jax.eval_shape(lambda: step(method, model.init(KEY)))
 
 
@@ -189,7 +189,7 @@ def test_a_head_may_return_the_mean_or_the_sum_of_its_losses(over_examples):
 
 NORM = optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(RATE))
 PIPEDREAM = {
-    "a norm": (toy(), NORM, "looks at more than single numbers.*on_mesh, which takes any"),
+    "a norm": (toy(), NORM, "is not elementwise.*on_mesh, which accepts any"),
     "a parameter in two places": (toy(enter=lambda params: params["out"]), optax.adam(RATE), "used in two places"),
 }
 

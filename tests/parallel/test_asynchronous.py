@@ -421,13 +421,13 @@ CALLS = {
     "finite number": lambda: make(optax.sgd(0.1), simulated(availability.per_step([1.0, 2.0]))),
     "length=0": lambda: trace(simulated(HEAVY), workers=N, key=KEY, length=0),
     "size=0": lambda: random_batch(0),
-    "must lie in [0, 4)": lambda: recorded(GOOD._replace(worker=np.full(3, N))),
+    "only for the workers 0 to 3": lambda: recorded(GOOD._replace(worker=np.full(3, N))),
     "[T], [T, n]": lambda: recorded(GOOD._replace(seconds=np.ones(2))),
     "worker 0 sends at event 3 and has not fetched since it sent at 0": lambda: recorded(TWICE),
     "asynchronous(optimizer='sgd')": lambda: make("sgd", simulated(HEAVY)),
     "asynchronous(correction=3)": lambda: make(optax.sgd(0.1), simulated(HEAVY), correction=3),
     "simulated(duration=3)": lambda: simulated(3),
-    "the trace is of 4 workers": lambda: make(optax.sgd(0.1), recorded(GOOD), workers=2),
+    "the recorded trace has 4 workers": lambda: make(optax.sgd(0.1), recorded(GOOD), workers=2),
 }
 
 

@@ -250,7 +250,7 @@ def test_a_loss_on_parts_refuses_to_be_differentiated_otherwise():
     def total(params, x):
         return jnp.sum(loss(params, batch | {"x": x}, KEY(0)))
 
-    refused = pytest.raises(ValueError, match="differentiated once, in reverse and by params")
+    refused = pytest.raises(ValueError, match="differentiated once, in reverse mode and with respect to params")
     with refused:
         jax.grad(total, argnums=1)(params(), batch["x"])
     with refused:
@@ -264,21 +264,21 @@ def test_what_does_not_fit_the_mesh_is_refused_before_anything_compiles():
     def init(specs, params):
         return split_model(method, mesh=grid, specs=specs).init(params)
 
-    with pytest.raises(ValueError, match=r"split_model\(specs=...\): names axis 'tensor', the mesh has"):
+    with pytest.raises(ValueError, match=r"split_model\(specs=...\): a spec names the axis 'tensor', but the mesh has"):
         init(SPECS | {"up": {"w": P("tensor"), "b": P()}}, params())
-    with pytest.raises(ValueError, match=r"split_model\(specs=...\): holds 'model'; every leaf must be"):
+    with pytest.raises(ValueError, match=r"split_model\(specs=...\): specs contains 'model', .* Make every leaf a"):
         init({"up": {"w": "model", "b": P()}}, params())
     with pytest.raises(ValueError, match=r"must be a tree like params"):
         init({"up": SPECS["up"]}, params())
     with pytest.raises(
         ValueError,
-        match=r"params\['down'\]\['w'\] of shape \(33, 3\): the mesh's 'model' has 2 devices, which must divide "
-        r"dimension 0, 33; take 34, or another mesh",
+        match=r"params\['down'\]\['w'\] of shape \(33, 3\): dimension 0 has size 33, which cannot be split evenly "
+        r"over the 2 devices of the mesh axis 'model'. Change that size to 34, or change the mesh",
     ):
         init(SPECS, params(33))
-    with pytest.raises(ValueError, match=r"its .*P.* is for 2 axes; leave the last out"):
+    with pytest.raises(ValueError, match=r"its .*P.* has 2 entries, .* Shorten the spec"):
         init(SPECS | {"down": {"w": P("model"), "b": P(None, None)}}, params())
-    with pytest.raises(ValueError, match=r"on_parts\(specs=.*\): names no axis"):
+    with pytest.raises(ValueError, match=r"on_parts\(specs=.*\): these specs name no axis"):
         on_parts(two_layers, mesh=grid, specs={"w": P()})
     with pytest.raises(ValueError, match=r"the method's own model is"):
         other = method._replace(params=lambda state: state.params["up"])

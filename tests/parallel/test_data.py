@@ -356,27 +356,33 @@ def test_diloco_is_the_papers_algorithm():
     [
         (lambda: parallel.data_parallel(loss, SGD, workers=0), r"data_parallel\(workers=0\).*or give a mesh"),
         (lambda: parallel.data_parallel(loss, SGD, workers=2, accumulate=0), "accumulate=0"),
-        (lambda: parallel.data_parallel(loss, SGD, workers=2, all_reduce="ring"), "give a function"),
+        (lambda: parallel.data_parallel(loss, SGD, workers=2, all_reduce="ring"), "must be a function"),
         (
             lambda: parallel.data_parallel(
                 loss, SGD, workers=4, all_reduce=functools.partial(collectives.dedicated_servers_all_reduce, servers=2)
             ),
-            "here all workers do; take sharded",
+            "here every device trains on data. Use sharded",
         ),
-        (lambda: parallel.zero1(loss, SGD, workers=2, reduce_scatter="ring"), "give a function"),
+        (lambda: parallel.zero1(loss, SGD, workers=2, reduce_scatter="ring"), "must be a function"),
         (lambda: parallel.zero2(loss, SGD, workers=2, clip_norm=0.0), "clip_norm=0.0"),
         (lambda: parallel.data_parallel(loss, "sgd", workers=2), "give an optax optimizer"),
         (lambda: parallel.diloco(loss, inner="adam", workers=2, steps=2), "give an optax optimizer"),
-        (lambda: parallel.data_parallel(loss, SGD, workers=2, uplink=compress.top_k), "give a link of jfed.compress"),
+        (
+            lambda: parallel.data_parallel(loss, SGD, workers=2, uplink=compress.top_k),
+            "Give a compressor of jfed.compress",
+        ),
         (
             lambda: parallel.data_parallel(loss, SGD, workers=2, all_reduce="ring", uplink=compress.top_k(0.1)),
-            "give a function",
+            "must be a function",
         ),
         (lambda: one_step_each(parallel.data_parallel(loss, SGD, workers=5)), "batch of 24.*a multiple of 5"),
         (lambda: one_step_each(parallel.zero2(loss, SGD, workers=2, accumulate=5)), "a multiple of 10"),
         (lambda: one_step_each(parallel.local_sgd(loss, SGD, workers=4, steps=5)), "4 workers times 5 steps"),
         (lambda: parallel.diloco(loss, inner=SGD, workers=4, steps=0), "steps=0"),
-        (lambda: one_step_each(parallel.data_parallel(lambda p, b, k: b["x"], SGD, workers=4)), "one value an example"),
+        (
+            lambda: one_step_each(parallel.data_parallel(lambda p, b, k: b["x"], SGD, workers=4)),
+            "one value per example",
+        ),
         (lambda: parallel.batches(0, key=KEY), "batch_size=0"),
         (
             lambda: parallel.batches(9, key=KEY)(core.Population(jnp.ones(3), jnp.array([0]), jnp.array([3])), KEY, 0),

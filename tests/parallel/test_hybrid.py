@@ -357,9 +357,9 @@ def first_round(size=B, params=PARAMS, workers=4, model=MODEL, loss=loss, **opti
 UNEVEN = PARAMS._replace(dense=(*PARAMS.dense[:2], Dense(numbers(0, 4, 10), numbers(0, 10))))
 WRONG = {
     "batch": (lambda: first_round(30), r"batch of 30\): the axis 'workers' has 4 workers.*multiple of 16"),
-    "parts": (lambda: first_round(36), r"batch of 36\).*4 workers.*taken in 4 parts; take a multiple of 16"),
+    "parts": (lambda: first_round(36), r"batch of 36\).*4 workers.*into 4 equal parts.* a multiple of 16"),
     "nothing": (lambda: first_round(0), r"batch of 0\)"),
-    "whole batch": (lambda: first_round(30, scheme=in_turns), r"which must divide it; take a multiple of 4"),
+    "whole batch": (lambda: first_round(30, scheme=in_turns), r"equal shares of the batch. Use .* a multiple of 4"),
     "units": (lambda: first_round(params=UNEVEN), r"dense\[2\]\(units=10\).*'workers' has 4 devices.*units=12"),
     "on a mesh": (lambda: first_round(params=UNEVEN, workers=devices(4)), r"units=10\).*'rows' has 4 devices"),
     "no layer": (lambda: first_round(params=PARAMS._replace(dense=())), r"no dense layer"),
@@ -367,14 +367,17 @@ WRONG = {
         lambda: first_round(params=PARAMS._replace(dense=PARAMS.dense[::2])),
         r"dense\[1\] with kernel \(4, 8\).*12 inputs",
     ),
-    "scheme": (lambda: first_round(scheme="a"), r"scheme='a'\): give assemble_all"),
-    "features": (lambda: first_round(model=MODEL._replace(features=lambda w, x: x)), r"have shape \(8, 6\).*10 inputs"),
+    "scheme": (lambda: first_round(scheme="a"), r"scheme='a'\): .* functions assemble_all"),
+    "features": (
+        lambda: first_round(model=MODEL._replace(features=lambda w, x: x)),
+        r"returned shape \(8, 6\).*10 inputs",
+    ),
     "loss": (lambda: first_round(loss=lambda z, y: z), r"loss returned shape \(8, 8\) for 8 examples"),
     "workers": (lambda: first_round(workers=0), r"workers=0"),
     "optimizer": (lambda: first_round(dense_optimizer=0.1), r"dense_optimizer=0.1\): give an optax optimizer"),
     "one turn": (
         lambda: hybrid_variable_batch(MODEL, loss, RATES, workers=2, scheme=assemble_all, dense_optimizer=RATES),
-        r"one turn; take in_turns or in_parts",
+        r"at once, .* Use scheme=in_turns or scheme=in_parts",
     ),
     "no optimizer": (
         lambda: hybrid_variable_batch(MODEL, loss, RATES, workers=2, dense_optimizer=None),
@@ -387,7 +390,7 @@ WRONG = {
     "no channels": (lambda: alexnet((224, 224, 0)), r"image_shape=\(224, 224, 0\)\): give whole"),
     "convolution": (lambda: alexnet(convolution="fast"), r"convolution='fast'\): give a function"),
     "another image": (lambda: alexnet().features(None, jnp.ones((2, 32, 32, 3))), r"x of shape \(2, 32, 32, 3\)"),
-    "model": (lambda: first_round(model=lambda w, x: x), r"give a HybridModel such as alexnet"),
+    "model": (lambda: first_round(model=lambda w, x: x), r"Give a HybridModel such as alexnet"),
     "stride": (lambda: alexnet(stem=(5, 0)), r"stem=\(5, 0\)\): give whole"),
 }
 
@@ -404,5 +407,5 @@ def test_optimizers_that_look_at_more_than_a_worker_has_are_refused():
     clipped = optax.chain(optax.clip_by_global_norm(1.0), RATES)
     jax.eval_shape(hybrid(MODEL, loss, clipped, workers=2, dense_optimizer=RATES).init, PARAMS)
     for options in ({"optimizer": clipped}, {"optimizer": RATES, "dense_optimizer": clipped}):
-        with pytest.raises(ValueError, match="looks at more than single numbers"):
+        with pytest.raises(ValueError, match="is not elementwise"):
             hybrid(MODEL, loss, workers=2, **options).init(PARAMS)

@@ -292,9 +292,8 @@ CALLS = {
     "workers=0": lambda: serve_here(5005, workers=0),
     "rounds=0": lambda: serve_here(5005, rounds=0),
     "buffer=0": lambda: serve_here(5005, buffer=0),
-    "run_server(rounds=200, buffer=3): the last 2 gradients would make no step; take rounds=201": lambda: serve_here(
-        5005, buffer=3
-    ),
+    "run_server(rounds=200, buffer=3): rounds must be a multiple of buffer, "
+    "or the last 2 gradients would never be applied. Use rounds=201": lambda: serve_here(5005, buffer=3),
     "run_server(optimizer='sgd')": lambda: serve_here(5005, optimizer="sgd"),
     "bound=-1": lambda: serve_here(5005, bound=-1),
     "run_server(timeout=0": lambda: serve_here(5005, timeout=0),

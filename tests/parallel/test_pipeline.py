@@ -271,14 +271,14 @@ def test_permutes_inside_a_stage_are_refused(name, model):
     axes = {"pipe": 2, "sequence" if model == "dense" else "tensor": 2}
     method = on_mesh(meshes.MODELS[model], optax.sgd(1.0), mesh=mesh.make((2, 2), tuple(axes)), microbatches=2)
     state = method.init(meshes.MODELS[model].init(meshes.KEY))
-    with pytest.raises(ValueError, match="the model sends by permutes"):
+    with pytest.raises(ValueError, match="the model communicates with ppermute"):
         method.round(state, meshes.BATCH, meshes.KEY)
 
 
 def test_permutes_in_the_embedding_are_refused():
     model = toy(jnp.float32, lambda params, batch: jax.lax.ppermute(batch["x"], "pipe", [(0, 1), (1, 0)]))
     method = on_mesh(model, optax.sgd(1.0), mesh=mesh.make((2,), ("pipe",)), microbatches=2)
-    with pytest.raises(ValueError, match="the model sends by permutes"):
+    with pytest.raises(ValueError, match="the model communicates with ppermute"):
         jax.eval_shape(method.round, method.init(model.init(meshes.KEY)), {"x": jnp.zeros((4, 1))}, meshes.KEY)
 
 

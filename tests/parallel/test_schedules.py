@@ -294,45 +294,70 @@ def with_swap(one, other):
         (with_cell(2, 2, op=IDLE, microbatch=0), "device 2 never does forward of chunk 0, microbatch 0"),
         (with_cell(3, 2, op=IDLE, microbatch=0), "device 2 never does input gradient of chunk 0, microbatch 0"),
         (with_cell(4, 2, op=IDLE, microbatch=0), "device 2 never does weight gradient of chunk 0, microbatch 0"),
-        (with_cell(4, 2, op=BACKWARD), "tick=4, device=2, backward of chunk 0, microbatch 0): that is done at tick 3"),
-        (with_cell(3, 2, op=FORWARD), "tick=3, device=2, forward of chunk 0, microbatch 0): that is done at tick 2"),
-        (with_cell(0, 2, op=FORWARD), "tick=2, device=2, forward of chunk 0, microbatch 0): that is done at tick 0"),
+        (
+            with_cell(4, 2, op=BACKWARD),
+            "tick=4, device=2, backward of chunk 0, microbatch 0): this operation is already done at tick 3",
+        ),
+        (
+            with_cell(3, 2, op=FORWARD),
+            "tick=3, device=2, forward of chunk 0, microbatch 0): this operation is already done at tick 2",
+        ),
+        (
+            with_cell(0, 2, op=FORWARD),
+            "tick=2, device=2, forward of chunk 0, microbatch 0): this operation is already done at tick 0",
+        ),
         (
             with_cell(0, 2, op=WEIGHT_GRADIENT),
-            "tick=4, device=2, weight gradient of chunk 0, microbatch 0): that is done at tick 0",
+            "tick=4, device=2, weight gradient of chunk 0, microbatch 0): this operation is already done at tick 0",
         ),
         (
             with_swap((2, 2), (1, 2)),
-            "tick=1, device=2, forward of chunk 0, microbatch 0): needs forward of chunk 0 on device 1 in a tick "
-            "before, which is in tick 1",
+            "tick=1, device=2, forward of chunk 0, microbatch 0): this operation needs forward of chunk 0 on device 1 "
+            "to be finished, but that runs only at tick 1",
         ),
         (
             with_swap((2, 2), (3, 2)),
-            "tick=2, device=2, input gradient of chunk 0, microbatch 0): needs forward of chunk 0 on device 2 in a "
-            "tick before, which is in tick 3",
+            "tick=2, device=2, input gradient of chunk 0, microbatch 0): this operation needs forward of chunk 0 on "
+            "device 2 to be finished, but that runs only at tick 3",
         ),
         (
             with_swap((4, 1), (3, 1)),
-            "tick=3, device=1, input gradient of chunk 0, microbatch 0): needs input gradient of chunk 0 on device 2 "
-            "in a tick before, which is in tick 3",
+            "tick=3, device=1, input gradient of chunk 0, microbatch 0): this operation needs input gradient of chunk "
+            "0 "
+            "on device 2 to be finished, but that runs only at tick 3",
         ),
         (
             with_swap((5, 0), (6, 0)),
-            "tick=5, device=0, weight gradient of chunk 0, microbatch 0): needs input gradient of chunk 0 on device 0",
+            "tick=5, device=0, weight gradient of chunk 0, microbatch 0): this operation needs input gradient of chunk "
+            "0 on device 0",
         ),
         (BASE._replace(microbatches=5), "schedule(microbatch=4): device 0 never does forward of chunk 0"),
         (BASE._replace(chunks=2), "device 0 never does forward of chunk 1, microbatch 0"),
-        (BASE._replace(microbatches=3), "must have 0 to 2"),
+        (BASE._replace(microbatches=3), "to a number from 0 to 2"),
         (BASE._replace(chunks=0), "chunks must be a whole number of at least 1"),
-        (with_cell(0, 0, op=5), "schedule(op[0, 0]=5): tick 0 of device 0, op 5, must have 0 to 4"),
-        (with_cell(0, 0, chunk=1), "schedule(chunk[0, 0]=1): tick 0 of device 0, forward of chunk 1, microbatch 0"),
+        (
+            with_cell(0, 0, op=5),
+            "schedule(op[0, 0]=5): the entry for tick 0 of device 0 (op 5) is out of range. Set op there to a number "
+            "from 0 to 4",
+        ),
+        (
+            with_cell(0, 0, chunk=1),
+            "schedule(chunk[0, 0]=1): the entry for tick 0 of device 0 (forward of chunk 1, microbatch 0",
+        ),
         (with_cell(0, 0, microbatch=-1), "schedule(microbatch[0, 0]=-1)"),
-        (with_cell(0, 2, microbatch=1), "schedule(microbatch[0, 2]=1): tick 0 of device 2, idle, must have 0 to 0"),
+        (
+            with_cell(0, 2, microbatch=1),
+            "schedule(microbatch[0, 2]=1): the entry for tick 0 of device 2 (idle) is out of range. Set microbatch "
+            "there to a number from 0 to 0",
+        ),
         (BASE._replace(op=BASE.op.astype(np.int64)), "schedule(op: int64 "),
-        (BASE._replace(op=BASE.op.tolist()), "schedule(op: list): must be a numpy array [ticks, p] of int32"),
-        (BASE._replace(op=BASE.op[0]), "must be a numpy array [ticks, p] of int32"),
-        (BASE._replace(op=BASE.op[:0]), "must be a numpy array [ticks, p] of int32"),
-        (BASE._replace(microbatch=BASE.microbatch[1:]), "give equal shapes"),
+        (
+            BASE._replace(op=BASE.op.tolist()),
+            "schedule(op: list): op must be a numpy array of int32 with shape [ticks, devices]",
+        ),
+        (BASE._replace(op=BASE.op[0]), "must be a numpy array of int32 with shape [ticks, devices]"),
+        (BASE._replace(op=BASE.op[:0]), "must be a numpy array of int32 with shape [ticks, devices]"),
+        (BASE._replace(microbatch=BASE.microbatch[1:]), "Give op, chunk and microbatch equal shapes"),
     ],
 )
 def test_a_broken_table_is_refused_in_one_line_that_names_the_fault(broken, message):
@@ -347,24 +372,30 @@ def test_a_broken_table_is_refused_in_one_line_that_names_the_fault(broken, mess
     [
         (
             [[(BACKWARD, 0, 0), (FORWARD, 0, 0)]],
-            "device 0 waits for ever to do backward of chunk 0, microbatch 0: it needs forward of chunk 0 on device 0; "
-            "move that up",
+            "device 0 waits for ever to do backward of chunk 0, microbatch 0, because it needs forward of chunk 0 on "
+            "device 0 first. Move the needed operation earlier",
         ),
         (
             [[(FORWARD, 0, 0), (BACKWARD, 0, 0), (FORWARD, 0, 1), (BACKWARD, 0, 1)]]
             + [[(FORWARD, 0, 0), (FORWARD, 0, 1), (BACKWARD, 0, 0), (BACKWARD, 0, 1)]],
-            "device 0 waits for ever to do backward of chunk 0, microbatch 0: it needs input gradient of chunk 0 on "
-            "device 1",
+            "device 0 waits for ever to do backward of chunk 0, microbatch 0, because it needs input gradient of "
+            "chunk 0 on device 1",
         ),
-        ([[(FORWARD, 0, 0), (BACKWARD, 0, 0)], []], "it needs input gradient of chunk 0 on device 1; put that in"),
+        (
+            [[(FORWARD, 0, 0), (BACKWARD, 0, 0)], []],
+            "it needs input gradient of chunk 0 on device 1 first. Add the needed",
+        ),
         ([[(FORWARD, 0, 0)]], "device 0 never does input gradient"),
-        ([[(FORWARD, 0, 0), (FORWARD, 0, 0), (BACKWARD, 0, 0)]], "that is done at tick 0; drop one"),
-        ([[(IDLE, 0, 0)]], "orders[0][0]=(0, 0, 0)): must be (op, chunk, microbatch) with op 1 to 4"),
+        (
+            [[(FORWARD, 0, 0), (FORWARD, 0, 0), (BACKWARD, 0, 0)]],
+            "this operation is already done at tick 0. Remove one",
+        ),
+        ([[(IDLE, 0, 0)]], "orders[0][0]=(0, 0, 0)): each entry must be (op, chunk, microbatch) with op 1 to 4"),
         ([[(FORWARD, 1, 0)]], "chunk below 1"),
         ([[(FORWARD, 0, 1)]], "microbatch below 1"),
         ([[(FORWARD, 0.5, 0)]], "must be (op, chunk, microbatch)"),
         ([[(FORWARD, 0)]], "must be (op, chunk, microbatch)"),
-        ([], "must be a numpy array [ticks, p]"),
+        ([], "must be a numpy array of int32 with shape [ticks, devices]"),
     ],
 )
 def test_orders_that_make_no_table_are_refused(orders, message):
@@ -382,12 +413,15 @@ def test_orders_that_make_no_table_are_refused(orders, message):
         (lambda: schedules.zb_h1(True, 4), "zb_h1(devices=True)"),
         (
             lambda: schedules.interleaved(4, 6, 2),
-            "interleaved(microbatches=6): the 4 devices must divide microbatches; take 8",
+            "interleaved(microbatches=6): microbatches must be a multiple of the 4 devices. Use microbatches=8",
         ),
         (lambda: schedules.interleaved(4, 8, 1), "interleaved(chunks=1)"),
         (lambda: schedules.from_orders([[]], chunks=1, microbatches=0), "from_orders(microbatches=0)"),
         (lambda: schedules.from_table([[1.0]], [[0]], [[0]], chunks=1, microbatches=1), "from_table(op: float64)"),
-        (lambda: schedules.from_table([[1], [2]], [[0]], [[0], [0]], chunks=1, microbatches=1), "give equal shapes"),
+        (
+            lambda: schedules.from_table([[1], [2]], [[0]], [[0], [0]], chunks=1, microbatches=1),
+            "Give op, chunk and microbatch equal shapes",
+        ),
         (lambda: schedules.predict(BASE, forward=0.0), "predict(forward=0.0)"),
         (lambda: schedules.predict(BASE, message=-1.0), "predict(message=-1.0)"),
         (lambda: schedules.predict(BASE._replace(chunks=2)), "never does"),
@@ -430,7 +464,7 @@ def test_a_picture_of_schedules_is_written(tmp_path):
     [
         ({"schedules": {}}, "needs at least one schedule"),
         ({"lasts": (1.0,)}, "one for each of the 5 names"),
-        ({"schedules": {"x": (BASE.op, BASE.chunk, BASE.microbatch[1:])}}, "three tables of a shape"),
+        ({"schedules": {"x": (BASE.op, BASE.chunk, BASE.microbatch[1:])}}, "three arrays .* the same shape"),
         ({"schedules": {"x": (BASE.op + 3, BASE.chunk, BASE.microbatch)}}, "must be 0 to 4"),
     ],
 )

@@ -317,7 +317,7 @@ def test_a_lost_worker_costs_all_a_timeout_once_and_in_pairs_its_partner_alone()
     [
         (lambda **given: parallel.streaming_diloco(loss, inner=SGD, fragments=2, delay=3, **given), "too few"),
         (lambda **given: parallel.streaming_diloco(loss, inner=SGD, fragments=4, **given), r"fragments \[0, 1, 3\]"),
-        (lambda **given: parallel.diloco(loss, inner=SGD, completed=[H, H], **given), "give a function"),
+        (lambda **given: parallel.diloco(loss, inner=SGD, completed=[H, H], **given), "must be a function"),
         (lambda **given: parallel.diloco(loss, inner=SGD, completed=lambda t: [H], **given), "each of the 2 workers"),
         (lambda **given: parallel.muloco(loss, learning_rate=0.1, is_hidden=lambda path: False, **given), "no matrix"),
     ],

@@ -108,12 +108,12 @@ REFUSED = {
     "a table of others": (
         {"pipe": 2},
         {"microbatches": 4, "schedule": schedules.gpipe(4, 4)},
-        "the table is of 4 devices and 4 microbatches",
+        "the schedule is for 4 devices and 4 microbatches",
     ),
-    "no schedule": ({"pipe": 2}, {"schedule": 3, "microbatches": 2}, "give a function"),
+    "no schedule": ({"pipe": 2}, {"schedule": 3, "microbatches": 2}, "Give a Schedule, or a function"),
     "an axis that the model ignores": ({"sequence": 2}, {}, "mesh with an axis 'sequence' of 2"),
     "no flag": ({"data": 2}, {"recompute": "yes"}, "recompute must be True or False"),
-    "no all-reduce": ({"data": 2}, {"all_reduce": "ring"}, r"all_reduce='ring'\): give a function"),
+    "no all-reduce": ({"data": 2}, {"all_reduce": "ring"}, r"all_reduce='ring'\): it must be a function"),
     "no number": ({"pipe": 2}, {"microbatches": 2, "fill": "nan"}, r"fill='nan'\): give one number"),
     "no microbatch": ({"data": 2}, {"microbatches": 0}, "microbatches must be a whole number"),
 }
@@ -145,5 +145,5 @@ def test_a_batch_that_cannot_be_split_is_refused(axes, batch, message):
 def test_params_of_another_model_are_refused():
     method = on_mesh(SMALL, optax.sgd(1.0), mesh=mesh.make((2,), ("data",)))
     other = transformer(meshes.V + 8, **meshes.SIZES)
-    with pytest.raises(ValueError, match="in place of"):
+    with pytest.raises(ValueError, match="instead of"):
         jax.eval_shape(method.init, jax.eval_shape(other.init, meshes.KEY))

@@ -195,7 +195,7 @@ def test_the_cnn_is_that_of_flax():
 def test_inputs_of_another_shape_or_of_whole_numbers_are_refused(name):
     network, shape = NETWORKS[name]
     for x in (np.zeros((*shape, 2)), np.zeros(shape, jnp.uint8)):
-        with pytest.raises(ValueError, match=r"convert it to floats \[B, "):
+        with pytest.raises(ValueError, match=r"expects floats of shape \[batch, "):
             network.apply({}, x)
 
 

@@ -294,8 +294,8 @@ def test_what_a_tensor_axis_sends_is_what_theory_says(function, options, reduced
         ({"overlap": "no"}, r"transformer\(overlap='no'\): overlap must be True or False"),
         ({"sequence_attention": None}, r"transformer\(sequence_attention=None\)"),
         ({"sequence_parallel": 1}, r"transformer\(sequence_parallel=1\)"),
-        ({"attention": "flash"}, r"transformer\(attention='flash'\): give a function"),
-        ({"feed_forward": 4}, r"transformer\(feed_forward=4\): give mixture_of_experts"),
+        ({"attention": "flash"}, r"transformer\(attention='flash'\): it must be an attention function"),
+        ({"feed_forward": 4}, r"transformer\(feed_forward=4\): .* Give mixture_of_experts"),
     ],
 )
 def test_wrong_arguments_are_refused(change, message):
@@ -320,8 +320,8 @@ def test_an_axis_that_does_not_divide_is_named(vocabulary_size, options, sizes, 
     ("tokens", "labels", "axes", "options", "message"),
     [
         ((B, T), (B, T), {"sequence": 2}, {}, r"transformer\(context=8\): the sequence has 16 tokens"),
-        ((B, 6), (B, 6), {"tensor": 4}, SPLIT, r"'tensor' has 4 devices, which must divide the 6 tokens"),
-        ((B, T), (B,), {}, {}, r"labels of shape \(4,\)\): give one for each .* and -100"),
+        ((B, 6), (B, 6), {"tensor": 4}, SPLIT, r"'tensor' has 4 devices, and the 6 tokens cannot be split"),
+        ((B, T), (B,), {}, {}, r"labels of shape \(4,\)\): .* Give one label for each .* and -100"),
     ],
 )
 def test_sequences_that_do_not_fit_are_refused_when_traced(tokens, labels, axes, options, message):

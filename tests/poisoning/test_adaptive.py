@@ -159,7 +159,11 @@ def test_attackers_that_read_their_examples_learn_under_the_other_options_of_a_c
     [
         (algorithms.fedavg(WORK), LEARNT, "a function from the work"),
         (algorithms.fedavg, stamping(0.0), "poisoning.malicious"),
-        (algorithms.fedavg, AdaptiveAttack(LEARNT.init, lambda state, attacker: state[:2], stamping), "other shapes"),
+        (
+            algorithms.fedavg,
+            AdaptiveAttack(LEARNT.init, lambda state, attacker: state[:2], stamping),
+            "different shapes",
+        ),
         (algorithms.fedavg, AdaptiveAttack(LEARNT.init, descended, lambda state: state), "return a poisoning.Attack"),
         (lambda work: under_attack(algorithms.fedavg, work, attackers(1), LEARNT), LEARNT, "join both"),
     ],

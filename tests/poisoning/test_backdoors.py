@@ -77,7 +77,7 @@ def test_metrics_that_take_real_still_get_it():
         (lambda: poisoning.label_flip(), "num_classes"),
         (lambda: poisoning.label_flip(10, source=1), "as target"),
         (lambda: poisoning.label_flip(10, source=1, target=10), "target"),
-        (lambda: poisoning.backdoor(source=0), "two classes"),
+        (lambda: poisoning.backdoor(source=0), "two different classes"),
         (lambda: poisoning.backdoor(share=20), "share"),
         (lambda: poisoning.backdoor(trigger=poisoning.square), "square"),
         (lambda: poisoning.backdoor(boost=0), "factor"),

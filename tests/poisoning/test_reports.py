@@ -63,7 +63,7 @@ def test_what_would_be_futile_warns_until_it_is_mended(values, words, fix):
 @pytest.mark.parametrize(
     ("method", "attack", "words"),
     [
-        ("fedbuff", "sign_flip", "fedbuff takes no aggregator, where this attack acts"),
+        ("fedbuff", "sign_flip", "fedbuff takes no aggregator, and this attack changes the updates"),
         ("fedavg", "label_flip:num_classes=10", "the data have 3 classes"),
     ],
 )
@@ -76,7 +76,7 @@ def test_an_attack_that_does_not_fit_is_refused_and_label_flips_work(method, att
 @pytest.mark.parametrize("kind", ["attack", "aggregator"])
 def test_a_function_of_a_file_that_makes_nothing_is_told_what_to_return(kind, tmp_path):
     (tmp_path / "mine.py").write_text("def rule(stack, weights):\n    return stack\n")
-    with pytest.raises(ValueError, match=f"called once to make the {kind}, and needs stack, weights; let it return"):
+    with pytest.raises(ValueError, match=f"called once to make the {kind}, and needs stack, weights, .* Let it return"):
         checked(**{kind: f"{tmp_path / 'mine.py'}:rule"})
 
 

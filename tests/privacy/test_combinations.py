@@ -342,7 +342,7 @@ def test_noise_at_a_client_warns_of_the_features_that_ccvr_sends_after_training(
 
 def test_error_feedback_warns_of_noise_that_it_would_take_back():
     link = compress.error_feedback(optax.chain(UPLINK, compress.top_k(0.5)))
-    with pytest.warns(UserWarning, match="take back the noise of earlier ones"):
+    with pytest.warns(UserWarning, match="cancel the noise of earlier ones"):
         jax.eval_shape(lambda: link.update(PARAMS, link.init(PARAMS), key=KEY))
     before = optax.chain(UPLINK, compress.error_feedback(compress.top_k(0.5)))
     assert jax.eval_shape(lambda: before.update(PARAMS, before.init(PARAMS), key=KEY))

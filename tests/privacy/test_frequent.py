@@ -27,5 +27,5 @@ def test_a_word_of_fewer_users_than_votes_needed_is_never_found():
 
 
 def test_too_few_users_are_told_so():
-    with pytest.raises(ValueError, match="take more users"):
+    with pytest.raises(ValueError, match="Pass the words of more users"):
         privacy.frequent_words(["the"] * 1000, epsilon=1.0)

@@ -233,7 +233,7 @@ def test_only_samplers_that_the_accountant_assumes_are_accepted():
     assert privacy.epsilon(rate=poisson, clients=10, **given) == privacy.epsilon(rate=0.01, **given)
     with pytest.warns(UserWarning, match="at most 10 clients, and .* Give clients=N"):
         assert privacy.epsilon(rate=poisson, **given) == privacy.epsilon(rate=0.01, **given)
-    with pytest.raises(ValueError, match="take 'pld'"):
+    with pytest.raises(ValueError, match="Use accountant='pld'"):
         privacy.epsilon(rate=poisson, clients=11, **given)
     fewer = availability.distributed_steps(
         availability.dropout(poisson, 0.1), availability.per_client(jax.random.uniform)
@@ -246,7 +246,7 @@ def test_only_samplers_that_the_accountant_assumes_are_accepted():
         availability.drop(poisson, 0.1),
         sampling.in_turns(10, steps=WORK.steps),
     ):
-        with pytest.raises(ValueError, match=r"epsilon\(rate=.*take sampling.poisson or sampling.full"):
+        with pytest.raises(ValueError, match=r"epsilon\(rate=.*Use sampling.poisson or sampling.full"):
             privacy.epsilon(rate=other, **given)
 
 
@@ -308,9 +308,9 @@ def test_clients_take_part_in_turns():
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1), "must be below 1,"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=0.01, rate=0.01), "must be below 0.01,"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-16), "no delta below 1e-14"),
-        (lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY), "before it"),
+        (lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY), "before the compressor"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=50.0, fewest=1, clients=1)), "too much noise"),
-        (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=5, clients=5)), "4 places"),
+        (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=5, clients=5)), "at most 4 clients"),
         (lambda: algorithms.fedavg(WORK, normalise_by=2.0, summed_as=AT_CLIENTS), "leave out normalise_by"),
         (lambda: algorithms.scaffold(WORK, num_clients=12, summed_as=privacy.gaussian(clip=1.0, noise=1.0, clients=4)),
          "scaffold.summed_as=.*needs their mean"),

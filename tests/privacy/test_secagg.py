@@ -140,5 +140,5 @@ def test_neighbourhoods_are_as_small_as_the_paper_allows():
 
 
 def test_rates_that_no_neighbourhood_survives_are_refused():
-    with pytest.raises(ValueError, match="lower a rate"):
+    with pytest.raises(ValueError, match="Lower `corrupt` or `dropout`"):
         secagg.plan(20, corrupt=0.5, dropout=0.5)

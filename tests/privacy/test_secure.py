@@ -166,7 +166,7 @@ def test_sparsity_and_quantisation_multiply_their_savings():
 )
 def test_an_uplink_that_cannot_be_added_under_masks_is_refused_before_training(words):
     method = algorithms.fedavg(WORK, uplink=compress.named(words), summed_as=secure(), num_clients=3)
-    with pytest.raises(ValueError, match="cannot be added up under masks; take quantize"):
+    with pytest.raises(ValueError, match="cannot be added up under masks; use quantize"):
         method.init(jnp.zeros(64))
 
 
@@ -176,7 +176,7 @@ def test_hetlora_refuses_a_grid_for_its_whole_matrices():
 
 
 def test_an_older_sum_says_that_it_undoes_the_uplink():
-    with pytest.warns(messages.SlowOrLarge, match="saves no bytes. Take privacy.secure_aggregation"):
+    with pytest.warns(messages.SlowOrLarge, match="saves no bytes. Use privacy.secure_aggregation"):
         rounds_of(clients_with(normal(3, 64)), 1, uplink=compress.quantize(4), summed_as=privacy.fixed_point())
 
 

@@ -165,7 +165,9 @@ def with_losses_beside(work, **options):
 
 def test_the_same_test_fails_for_a_message_beside_the_sum_and_a_comparison_refuses_that_method(releases):
     cell = cell_of(with_losses_beside, "central:8")
-    with pytest.raises(ValueError, match="with_losses_beside cannot have it: its model or its server reads"):
+    with pytest.raises(
+        ValueError, match="with_losses_beside cannot have this guarantee: its model or its server reads"
+    ):
         checks.check_program(cell, CLIENTS)
     assert largest_move(cell, [WITHOUT_CLIENT, extreme(range(4), 1e3)], releases()) == np.inf
 

@@ -54,7 +54,9 @@ def test_more_clients_than_masks_are_meant_for_are_refused_at_once():
         return jax.eval_shape(lambda ids: MASKED.prepare(((), ()), shared, cohort_of(ids, WORK)), np.arange(count))
 
     assert len(prepare(5000)[1]["key"].shape) == 3
-    with pytest.raises(ValueError, match=r"has 100001 clients, .* up to 100000; sample fewer, or .* fixed_point\(\)"):
+    with pytest.raises(
+        ValueError, match=r"has 100001 clients, .* up to 100000. Sample fewer clients, or .* fixed_point\(\)"
+    ):
         prepare(100_001)
 
 
@@ -101,7 +103,7 @@ def test_summations_in_a_wrong_order_are_refused():
     with pytest.raises(ValueError, match="put gaussian and correlated first"):
         privacy.chain(privacy.secure_sum(), privacy.gaussian(clip=1.0, noise=1.0, clients=4))
     discrete = privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=2, clients=4)
-    with pytest.raises(ValueError, match="holds integers already; follow discrete_gaussian by masks"):
+    with pytest.raises(ValueError, match="contains integers already.*follow discrete_gaussian by masks"):
         total_of(privacy.chain(discrete, privacy.fixed_point()))
 
 

@@ -200,7 +200,7 @@ def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once_and_
         return mine
 
     assert not reason(wrapping(once)) and "2 times" in reason(wrapping(twice))
-    assert "other than through the noise" in reason(wrapping(centred))
+    assert "reads the clients' data without the DP noise" in reason(wrapping(centred))
 
 
 def test_the_sampler_of_a_method_yields_to_that_of_a_budget_with_a_warning():
@@ -252,9 +252,11 @@ def test_a_wrapper_inherits_a_secure_sum_only_for_rounds_that_use_it():
         return secure._replace(round=round_fn)
 
     assert not reason(fedavg_in(twice), secure_sum=2)
-    with pytest.raises(ValueError, match="also trains clients that do not sum by it"):
+    with pytest.raises(ValueError, match="also trains clients whose updates bypass the secure sum"):
         reason(beside, secure_sum=2)
-    with pytest.raises(ValueError, match=r"does not declare that it sums by it. Make the method by algorithms.wrapped"):
+    with pytest.raises(
+        ValueError, match=r"does not declare whether it uses the secure sum. Make the method by algorithms.wrapped"
+    ):
         reason(fedavg_in(by_hand), secure_sum=2)
 
 
@@ -275,5 +277,5 @@ def test_a_deployed_method_keeps_its_secret_sample_in_a_wrapper_or_warns():
 
     wrapped = once(private)
     assert not np.array_equal(cohorts(wrapped), cohorts(wrapped))
-    with pytest.raises(messages.NoPrivacyGuarantee, match="the run's key tells who is sampled"):
+    with pytest.raises(messages.NoPrivacyGuarantee, match="The run's key reveals who is sampled"):
         cohorts(core.Algorithm(*once(private)))

@@ -86,8 +86,11 @@ def rounded_by_eval():
 
 
 DIFFERING = {
-    "detach_": (lambda: Calling(detached_in_place), "gradient by fc.weight would differ"),
-    "dropout": (lambda: Calling(lambda m, x: F.dropout(detached_in_place(m, x).T, 0.2).T), "gradient by fc.weight"),
+    "detach_": (lambda: Calling(detached_in_place), "gradient with respect to fc.weight would differ"),
+    "dropout": (
+        lambda: Calling(lambda m, x: F.dropout(detached_in_place(m, x).T, 0.2).T),
+        "gradient with respect to fc.weight",
+    ),
     "old data": (lambda: Calling(reading_old_data), r"train\(\) mode, the output would differ"),
     "array": (lambda: Calling(changing_an_array), "the output would differ"),
     "array of a buffer": (decaying_an_array, "buffer kept changes with each call"),
@@ -118,7 +121,7 @@ def test_a_large_example_is_compared_by_two_rows():
     def of_few_rows(m, x):
         return detached_in_place(m, x) if len(x) == 2 else m.fc(x)
 
-    with pytest.raises(ValueError, match="gradient by fc.weight"):
+    with pytest.raises(ValueError, match="gradient with respect to fc.weight"):
         models.from_torch(Calling(of_few_rows), torch.zeros(20_000, 3))
 
 
@@ -127,7 +130,7 @@ def test_a_wrong_gradient_by_the_input_is_refused_only_when_it_is_taken(large, m
     monkeypatch.setattr(trial, "LARGE_GRAPH", large)
     model, params = check_training_step(Calling(lambda m, x: m.fc(Reversal.apply(x))), ROWS)
     for key in (KEY, None):
-        with pytest.raises(ValueError, match="gradient by input 0 would differ"):
+        with pytest.raises(ValueError, match="gradient with respect to input 0 would differ"):
             jax.grad(jax.jit(lambda x, key: model.apply(params, x, key).sum()))(ROWS.numpy(), key)
 
 
@@ -135,7 +138,7 @@ def test_a_wrong_gradient_in_evaluation_is_refused_only_when_it_is_taken():
     module = Calling(lambda m, x: m.fc(x) if m.training else Reversal.apply(m.fc(x)))
     model, params = check_training_step(module, ROWS)
     np.testing.assert_array_equal(model.apply(params, ROWS), model.apply(params, ROWS, KEY))
-    with pytest.raises(ValueError, match=r"eval\(\) mode, the gradient by fc"):
+    with pytest.raises(ValueError, match=r"eval\(\) mode, the gradient with respect to fc"):
         jax.grad(lambda params: model.apply(params, ROWS).sum())(params)
 
 
@@ -152,7 +155,7 @@ def test_the_gradient_by_a_complex_parameter_is_refused():
     [
         (jax.lax.erf, "the output"),
         (lambda x: jnp.nan * x, "the output"),
-        (lambda x: jax.lax.stop_gradient(jax.lax.erf_inv(x)), "the gradient by fc.weight"),
+        (lambda x: jax.lax.stop_gradient(jax.lax.erf_inv(x)), "the gradient with respect to fc.weight"),
     ],
 )
 def test_a_users_operation_is_compared_in_value_and_gradient(function, words):

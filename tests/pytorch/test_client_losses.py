@@ -239,7 +239,7 @@ def test_a_model_in_jax_and_a_criterion_are_refused():
     with pytest.raises(ValueError, match=r"must take \(model, global_model, batch, context\)"):
         algorithms.torch_loss(lambda logits, y: logits)
     model, loss = models.mlp(72, 3), algorithms.torch_loss(moon)
-    with pytest.raises(ValueError, match="the model is no PyTorch module"):
+    with pytest.raises(ValueError, match="the model is not a PyTorch module"):
         trained(model, lambda work, **options: algorithms.build(work, model, loss=loss, **options))
 
 

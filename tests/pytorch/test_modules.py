@@ -236,7 +236,7 @@ def test_a_state_in_attributes_and_a_hook_on_a_parameter_are_noticed():
 def test_a_tensor_that_was_computed_before_and_a_state_in_evaluation_are_refused():
     module = Calling(lambda m, x: x + m.twice)
     module.twice = 2 * module.fc.bias
-    with pytest.raises(ValueError, match="no parameter of the module"):
+    with pytest.raises(ValueError, match="not a registered parameter of the module"):
         models.from_torch(module, ROWS)
     with torch.inference_mode():
         model = models.from_torch(Calling(lambda m, x: x + m.kept.copy_(x[0])), ROWS)

@@ -103,7 +103,7 @@ def test_three_steps_of_adam_equal_those_of_pytorch(name, where):
     ours, theirs = models.to_state_dict(model, method.params(state)), module.state_dict()
     floats = [name for name, x in theirs.items() if x.is_floating_point()]
     torch.testing.assert_close(*({name: x[name] for name in floats} for x in (ours, theirs)), rtol=1e-5, atol=1e-5)
-    assert "computes these whole" not in str(parallel.explain(method))
+    assert "computes them in full" not in str(parallel.explain(method))
 
 
 def test_large_frozen_weights_are_warned_of_where_programs_copy_them(monkeypatch):

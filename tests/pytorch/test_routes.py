@@ -87,7 +87,7 @@ def test_a_run_starts_with_the_predictions_of_the_weights(form, trained, tmp_pat
 def test_weights_that_do_not_fit_are_refused_for_their_own_reason(trained, tmp_path):
     for model, start, message in [
         (net, trained[:2].state_dict(), 'Missing key.*"2.weight"'),
-        ("mlp:4", trained.state_dict(), "weights of a PyTorch module, and the model is none"),
+        ("mlp:4", trained.state_dict(), "weights of a PyTorch module, but the model is not a PyTorch module"),
         (net, saved(trained, tmp_path / "whole.pt"), "other objects could run code"),
         (net, tmp_path / "absent.pt", "there is no such file"),
     ]:

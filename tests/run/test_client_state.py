@@ -144,7 +144,7 @@ def test_rows_may_be_added_to_twice_and_changes_be_taken_back():
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda rows, cohort: optax.tree.scale(0.9, rows), "computes mul of the states of all"),
+        (lambda rows, cohort: optax.tree.scale(0.9, rows), "operation mul to the states of all"),
         (lambda rows, cohort: tree.put(rows, (cohort.ids + 1) % 12, tree.take(rows, cohort.ids)), "outside its cohort"),
     ],
 )
@@ -186,7 +186,7 @@ def test_a_checkpoint_shares_the_files_of_clients_and_notices_their_damage(has_l
     saved = files(tmp_path / "saved" / "step_00000003" / "clients")
     assert {path.stat().st_nlink for path in saved} == {1 + has_links}
     saved[0].write_bytes(saved[1].read_bytes())
-    with pytest.raises(ValueError, match="damaged its file clients/0"):
+    with pytest.raises(ValueError, match="has a damaged file clients/0"):
         checkpoint.restore(tmp_path / "saved", state)
 
 

@@ -90,7 +90,7 @@ def test_all_peers_models_and_their_average_are_evaluated_on_the_same_examples()
 
 def test_methods_whose_clients_have_no_models_of_their_own_are_refused():
     algorithm = fedavg(local.gradient(problem.loss))
-    with pytest.raises(ValueError, match="peers are those of jfed.gossip; use run.evaluate"):
+    with pytest.raises(ValueError, match="only the peers of a jfed.gossip method.* Use run.evaluate"):
         run.evaluate_peers(problem.metrics, algorithm, jax.eval_shape(algorithm.init, PARAMS), POPULATION.examples)
 
 
@@ -169,8 +169,8 @@ def test_metrics_of_every_position_are_means_over_positions():
             lambda _, x: {"hit": (jnp.zeros(5), jnp.ones(4))},
             r"the total of the metric 'hit' has shape \[5\].* \[4, ...\]",
         ),
-        (lambda _, x: {"hit": jnp.zeros(4)}, "the metric 'hit' is not a pair; return {name: "),
-        (lambda _, x: jnp.zeros(4), "they return a ShapeDtypeStruct; return {name: "),
+        (lambda _, x: {"hit": jnp.zeros(4)}, "the metric 'hit' is not a pair. .* must return {name: "),
+        (lambda _, x: jnp.zeros(4), "return a ShapeDtypeStruct, not a dict. .* must return {name: "),
         (lambda _, x: {"hit": (x["y"], jnp.ones(4))}, r"examples with 'label', 'pixels'\): metrics look up 'y'"),
     ],
 )

@@ -183,7 +183,7 @@ def test_learning_rates_run_side_by_side_as_they_run_alone():
         (lambda: scan(0), r"scan_rounds\(rounds=0\)"),
         (lambda: scan(6, every=4), r"scan_rounds\(rounds=6, every=4\): every must divide rounds"),
         (lambda: scan(6, every=0), r"scan_rounds\(every=0\)"),
-        (lambda: scan(6, metrics=distance), r"there is nothing to evaluate on; give examples"),
+        (lambda: scan(6, metrics=distance), r"there is nothing to evaluate on. Give the test examples"),
         (
             lambda: scan(6, metrics=distance, judge=distance),
             r"scan_rounds\(metrics, judge\): these name the same argument; give only metrics",

@@ -188,7 +188,7 @@ def test_sixty_four_bit_rows_become_what_jax_holds():
     wide = {"x": EXAMPLES["x"].astype(np.float64), "y": EXAMPLES["y"].astype(np.int64)}
     problem.close(list(stream(source=data.on_host(wide, SIZES))), list(stream()), tolerance=1e-6)
     wide["y"][0] += 2**32
-    with pytest.raises(ValueError, match=r"stream\(client 0\): it holds int64 values beyond int32"):
+    with pytest.raises(ValueError, match=r"stream\(client 0\): its examples contain int64 values beyond int32"):
         next(stream(source=data.on_host(wide, SIZES)))
 
 
@@ -334,7 +334,7 @@ def stream_clients(**options):
         (lambda: stream(capacity=0), r"stream\(capacity=0\): .* at least 1; 31 is enough for any cohort"),
         (lambda: stream(capacity=2**31), r"stream\(capacity=2147483648\): 1 buffers of that many rows are more"),
         (lambda: stream(mesh=DEVICES, axis="x"), r"stream\(axis='x'\): the mesh has axes \('clients',\)"),
-        (lambda: stream(source=POPULATION), r"stream\(source=Population\): must be a Source"),
+        (lambda: stream(source=POPULATION), r"stream\(source=Population\): source must be a Source"),
         (lambda: stream(sampler=sampling.uniform(13, steps=WORK.steps)), r"uniform\(cohort_size=13\)"),
         (lambda: stream_clients(cohort_size=0), r"stream_clients\(cohort_size=0\)"),
         (lambda: stream_clients(capacity=0), r"stream_clients\(capacity=0\)"),

@@ -46,9 +46,9 @@ def test_availability_has_the_memory_of_measured_phones():
 
 
 def test_impossible_fleets_and_habits_are_refused():
-    with pytest.raises(ValueError, match="devices.down.: the lowest is 0"):
+    with pytest.raises(ValueError, match="devices.down.: its lowest value is 0"):
         systems.devices(down=[1.0, 0.0])
-    with pytest.raises(ValueError, match="take a share of at most 0.3"):
+    with pytest.raises(ValueError, match="Use a share of at most 0.3"):
         systems.charging(KEY, share=0.5)
 
 

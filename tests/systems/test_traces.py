@@ -35,7 +35,7 @@ def test_a_phone_of_flash_is_ready_while_it_charges_on_wifi_and_is_locked(tmp_pa
     with pytest.warns(UserWarning, match="2 of 3 phones"):
         np.testing.assert_array_equal(traces.read_flash(tmp_path / "state_traces.json.gz"), table)
     (tmp_path / "other.json").write_text('{"a": 1}')
-    with pytest.raises(ValueError, match="no state_traces.json of FLASH"):
+    with pytest.raises(ValueError, match="not in the format of FLASH's state_traces.json"):
         traces.read_flash(tmp_path / "other.json")
 
 
@@ -63,7 +63,7 @@ def test_fedscale_is_read_without_running_code(tmp_path, protocol):
     for read in (traces.read_fedscale, traces.read_fedscale_devices):
         with pytest.raises(ValueError, match="it asks for posix.mkdir"):
             read(tmp_path / "harmful")
-        with pytest.raises(ValueError, match="no trace of FedScale"):
+        with pytest.raises(ValueError, match="cannot be read as a pickled trace of FedScale"):
             read(__file__)
     assert not (tmp_path / "made").exists()
 

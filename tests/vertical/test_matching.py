@@ -54,10 +54,11 @@ def test_nobody_is_joined_by_a_missing_id_and_no_party_is_silently_absent():
         with pytest.raises(ValueError, match=r"blind\(ids\): row 0 has no id"):
             matching.blind([missing], matching.secret())
     with pytest.raises(
-        ValueError, match=r"join_tables\(bank\): none of its ids, such as 'p1', has a label, as '1' has"
+        ValueError,
+        match=r"join_tables\(bank\): none of its ids, such as 'p1', occurs among the ids of the labels, such as '1'",
     ):
         matching.join_tables({"bank": (["p1", "p2"], rows)}, ([1, 2], [0, 1]))
-    with pytest.raises(ValueError, match=r"join_tables\(labels\): row 0 has none"):
+    with pytest.raises(ValueError, match=r"join_tables\(labels\): row 0 has no label"):
         matching.join_tables({"bank": ([1, 2], rows)}, ([1, 2], [np.nan, 1]))
 
 
@@ -90,9 +91,9 @@ def test_large_sets_are_computed_by_processes_to_the_same_values_with_progress(m
     ("values", "row"), [([bytes([9] * 32), "ada"], 1), ([b"short"], 0), ([bytes([9] * 32), bytes(32)], 1)]
 )
 def test_what_is_no_point_of_an_id_is_refused_by_its_place(values, row):
-    with pytest.raises(ValueError, match=rf"blind_again\(values\): value {row}, .*; give the 32 bytes"):
+    with pytest.raises(ValueError, match=rf"blind_again\(values\): value {row}, .* with 32 bytes for each id"):
         matching.blind_again(values, matching.secret())
-    with pytest.raises(ValueError, match="a secret has 32 bytes; take matching.secret"):
+    with pytest.raises(ValueError, match="a secret of 32 bytes. Make one with matching.secret"):
         matching.blind(["ada"], "password")
 
 

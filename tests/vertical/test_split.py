@@ -78,7 +78,7 @@ def test_codes_cross_in_both_directions_and_are_counted():
 
 
 def test_what_cannot_work_is_refused_in_one_line():
-    with pytest.raises(ValueError, match="none 'y'"):
+    with pytest.raises(ValueError, match="no party may be named 'y'"):
         vertical.split({"y": HEAD}, HEAD)
     images = models.from_pair(lambda key: (), lambda params, x: x[:, None])
     net = vertical.split({"left": images}, HEAD)
@@ -88,12 +88,12 @@ def test_what_cannot_work_is_refused_in_one_line():
     with pytest.raises(ValueError, match="present=.'rigth'"):
         net.apply((), ROWS, None, {"rigth": False})
     for seconds, message in (
-        ({"left": 1.0}, "right has none"),
+        ({"left": 1.0}, "no entry for right"),
         ({"left": 1, "right": 1, "head": 1}, "the parties are"),
     ):
         with pytest.raises(ValueError, match=message):
             vertical.vafl(net, optax.sgd(0.1), examples=ROWS, seconds=seconds).init(first())
-    with pytest.raises(ValueError, match="columns of this name"):
+    with pytest.raises(ValueError, match="a party cannot have this name"):
         vertical.matching.join_tables({"y": (["a"], np.ones((1, 2)))}, (["a"], np.zeros(1)))
 
 
