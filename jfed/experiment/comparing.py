@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jfed import _hardware, _interrupts, _machine, _stopwatch, _validate, declare, messages, report
+from jfed import _hardware, _interrupts, _machine, _stopwatch, _validate, messages, report
 from jfed._distributed import _processes
 from jfed._programs import _executables
 from jfed._storage import _files
@@ -24,23 +24,18 @@ from jfed._training import _choices
 from jfed.core import Tree
 from jfed.experiment import _by_name, _released, _words, kept, protocols
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads import host_metrics
 from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
-from jfed.experiment.plan import _accumulation, _local_only, _planning, _routing
+from jfed.experiment.plan import _accumulation, _goal, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report import _doubts
-from jfed.report._numbers import known_order
-from jfed.report._orders import OF_ATTACKS, base_of
 from jfed.run.client_state import parsed
-
-_ORDERS = {min: min, max: max, "min": min, "max": max}
 
 
 def compare(
@@ -220,7 +215,7 @@ def compare(
             with messages.collected(doubts.append):
                 options = _released.with_former_reading(options, target.folder)
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
-        validates = _kind_of_result(options.get("result"), last, followed) == "validation"
+        validates = _goal.kind_of_result(options.get("result"), last, followed) == "validation"
         is_dry = _dry_run.is_asked(options.get("dry_run"))
         resumed = target.folder if target.resumes and not _is_on(options, "retrain_changed") else None
         with _released.partitions_of_comparison(target), _serving(design, options, target) as sites:
@@ -251,7 +246,7 @@ def _compared(
             if as_stored is None:
                 raise
             design, cells = as_stored
-        goal, orders = _goal(cells, options, workloads.protocol)
+        goal, orders = _goal.of(cells, options, workloads.protocol)
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     seeds = _jobs.number_of_seeds(job, options["seeds"])
     if workloads.sites is not None:
@@ -277,7 +272,7 @@ def _compared(
     if target.repeats is not None:
         _repetition.check_cells(target.repeats, [task.description for task in tasks.values()])
     with messages.collected() as of_goal:
-        _show_guessed_order(cells, goal, orders)
+        _goal.show_guessed_order(cells, goal, orders)
 
     call = _tasks.Call(
         cells=cells,
@@ -385,36 +380,6 @@ def _save_data(
         )
 
 
-def _goal(
-    cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | None
-) -> tuple[Goal, dict[str, Callable]]:
-    """What the comparison is decided by, and the orders of metrics that are declared or given."""
-    workload = cells[0].workload
-    metric = host_metrics.name_of(options["metric"]) or workload.metric
-    orders = _orders(cells, metric, options.get("order"))
-    if any(cell.workload.stages for cell in cells):
-        if options.get("result", "last") != "last" or options["last"] != 1:
-            raise ValueError(
-                "compare: a run with `tasks` or `forget` trains in stages, and the result of stages is always that of "
-                "their end. Leave out `result` and `last`."
-            )
-        protocol = None
-    if workload.clients.are_streams and (options.get("result", "last") != "last" or options["last"] != 1):
-        raise ValueError(
-            "compare(online=...): the result of online learning covers all periods, so you cannot choose its rounds. "
-            "Leave out `result` and `last`."
-        )
-    goal = Goal(
-        metric=metric,
-        last=options["last"],
-        order=orders.get(metric, known_order(base_of(metric) if workload.clients.have_test_sets else metric)),
-        keep_models=options.get("keep_models"),
-        result=_kind_of_result(options.get("result"), options["last"], protocol),
-        client_state=str(options.get("client_state", "auto")),
-    )
-    return goal, orders
-
-
 def _is_on(options: Values, name: str) -> bool:
     value = _by_name.meant(name, options.get(name, False), False)
     _validate.flags("compare", **{name: value})
@@ -460,65 +425,3 @@ def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
                 "processes as tasks of one cluster job"
             )
             _files.require_disk(folder, f"compare(job={job})", cure)
-
-
-def _kind_of_result(result: Any, last: float, protocol: protocols.Protocol | None) -> str:
-    if result is None:
-        return protocol.result if protocol is not None and last == 1 else "last"
-    if result not in ("last", "best", "validation"):
-        raise ValueError(
-            f"compare(result={result!r}): this option says which round gives a run's result. You can choose last or "
-            "best (the best round on test data), or validation (the best round on validation data)."
-        )
-    if result != "last" and last != 1:
-        raise ValueError(
-            f"compare(result={result!r}, last={last}): `result` picks the single best round, while `last` averages the "
-            "final evaluations. The two options conflict, so leave one of them out."
-        )
-    return str(result)
-
-
-def _orders(cells: Sequence[Cell], metric: str, stated_by_user: Any) -> dict[str, Callable]:
-    """`min` or `max` for each metric whose function declares it, or for which it is given."""
-    orders: dict[str, Callable] = {}
-    for cell in cells:
-        orders |= {} if cell.threat is None else OF_ATTACKS
-        orders |= {name: one.order for name, one in cell.workload.scored.metrics.items() if one.order is not None}
-        for function in (cell.evaluate or cell.values["metrics"], cell.summarise):
-            orders |= declare.orders_of(function)
-    named: Values = (
-        dict(stated_by_user)
-        if isinstance(stated_by_user, Mapping)
-        else {}
-        if stated_by_user is None
-        else {metric: stated_by_user}
-    )
-    for name, order in named.items():
-        if order not in list(_ORDERS):
-            raise ValueError(
-                f"compare(order={order!r}): the order must be min or max, so give min if less of {name} is better, or "
-                "max if more is."
-            )
-        orders[name] = _ORDERS[order]
-    stated = orders.get(metric, orders.get(base_of(metric)))
-    if stated is not None and any(cell.clients.have_test_sets for cell in cells):
-        orders = {metric: stated, base_of(metric): stated} | orders
-    return orders
-
-
-def _show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, Callable]) -> None:
-    decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
-    decides = decides or goal.result == "validation"
-    has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.workload.scored.metrics for cell in cells)
-    if decides and has_own_metrics and goal.order is not None and goal.metric not in (*stated, "accuracy", "loss"):
-        messages.note(
-            f"From the name of the metric {goal.metric}, jfed assumes order={goal.order.__name__} (max means that "
-            "higher is better, min that lower is). Give `order` if that is wrong."
-        )
-    if goal.order is None and decides:
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"compare(metric={goal.metric!r}): jfed does not know this metric, and assumes that higher values are "
-            "better",
-            "Give order=max if that is right, or order=min if lower values are better",
-        )

@@ -205,7 +205,7 @@ class PartyOptions(DataOptions):
         """The training and the test examples, each with a leaf for each party."""
         whole = reading.read(source, None, columns | {"download": self.download})
         dataset = _for_classification(source, whole)
-        features = parties._features(list(self.parties), whole, dataset.train["x"].shape[1:])
+        features = parties.features_of(list(self.parties), whole, dataset.train["x"].shape[1:])
         if len(features) != 2 or dataset.num_classes != 2:
             raise ValueError(
                 f"--data {source}: this experiment needs two parties and two classes, but there are {len(features)} "

@@ -23,7 +23,6 @@ from jfed.report import (
     _doubts,
     _figures,
     _layout,
-    _references,
     _sensitivity,
     _sets,
     _significance,
@@ -451,6 +450,8 @@ class Comparison:
 
     def bibtex(self) -> str:
         """The BibTeX of the papers that its methods declare; a comment names each paper that jfed has no entry for."""
+        from jfed.report import _references  # which few programs need
+
         return _references.bibtex(self)
 
     def _at_best(self, cell: Cell, metric: str) -> np.ndarray:

@@ -548,7 +548,7 @@ def test_a_compressed_database_is_unpacked_up_to_a_limit_and_not_beyond(tmp_path
     path = tmp_path / "packed.sqlite.xz"
     path.write_bytes(lzma.compress((tmp_path / "plain").read_bytes(), kind))
     assert sqlite.read_sqlite(path, max_unpacked=size)[1] == ["f2"]
-    with pytest.raises(ValueError, match=rf"packed\.sqlite\.xz: it .* more than {size - 1} bytes; raise max_unpacked"):
+    with pytest.raises(ValueError, match=rf"packed\.sqlite\.xz: it .* than {size - 1} bytes, .*; raise max_unpacked"):
         sqlite.read_sqlite(path, max_unpacked=size - 1)
 
 

@@ -13,7 +13,7 @@ from helpers.small_comparisons import TRAIN, cells_of, compared, planned
 from jfed import algorithms, availability, data, graphs, local, messages, privacy, report, sampling, systems
 from jfed.experiment import command
 from jfed.experiment._protections import audit, inversion
-from jfed.experiment.folder import _caption
+from jfed.experiment.folder import _caption, _facts
 from jfed.experiment.training import _checks
 from jfed.privacy import by_example, users
 from jfed.report._cells import Plan
@@ -22,7 +22,7 @@ from jfed.report._cells import Plan
 def checked(methods, **values):
     """The caption of cells that have passed all checks."""
     plans = [
-        Plan(one.label, "", "", 1, facts=_caption.facts(one, _checks.traced(one, "accuracy", 1)))
+        Plan(one.label, "", "", 1, facts=_facts.facts(one, _checks.traced(one, "accuracy", 1)))
         for one in cells_of(methods, **values)
     ]
     return _caption.caption(plans, 1)

@@ -5,7 +5,7 @@ import numpy as np
 
 from jfed import clients, models, run
 from jfed.experiment import options
-from jfed.experiment.folder import _caption
+from jfed.experiment.folder import _caption, _facts
 from jfed.experiment.plan import _planning
 from jfed.experiment.training import _checks
 from jfed.report._cells import Plan
@@ -52,5 +52,5 @@ def planned(methods, settings, train, values):
 def caption_of(cells, *, tested="global", seeds=3, last=1, **options):
     """Their caption, without tracing them."""
     traced = _checks.Traced("", tested, False, 15, (240, 60))
-    entries = [Plan(c.label, c.setting, "", seeds, facts=_caption.facts(c, traced)) for c in cells]
+    entries = [Plan(c.label, c.setting, "", seeds, facts=_facts.facts(c, traced)) for c in cells]
     return _caption.caption(entries, last, **options)

@@ -5,7 +5,7 @@ from planted import Fault
 FAULTS = [
     Fault(
         "first hour: a server's bytes are explained as those of peers",
-        "jfed/experiment/folder/_caption.py",
+        "jfed/experiment/folder/_facts.py",
         '"yes" if traced.tested == "peers" else ""',
         '"yes"',
         "tests/experiment/test_caption.py -k columns_of_peers",

@@ -103,7 +103,7 @@ FAULTS = [
     ),
     Fault(
         "legible: a wide table of LaTeX stays in one piece",
-        "jfed/report/_tables.py",
+        "jfed/report/_styles.py",
         "if len(blocks[-1]) > labels and",
         "if not blocks and",
         "tests/report/test_latex.py",
@@ -189,7 +189,7 @@ FAULTS = [
     ),
     Fault(
         "wording: long fields of LaTeX are not wrapped",
-        "jfed/report/_tables.py",
+        "jfed/report/_styles.py",
         "len(entry.text) > width",
         "len(entry.text) > 9 * width",
         "tests/report/test_latex.py -k fit",

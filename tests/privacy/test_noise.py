@@ -308,7 +308,10 @@ def test_clients_take_part_in_turns():
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1), "must be below 1,"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=0.01, rate=0.01), "must be below 0.01,"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-16), "no delta below 1e-14"),
-        (lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY), "before the compressor"),
+        (
+            lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY),
+            "before the compressor",
+        ),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=50.0, fewest=1, clients=1)), "too much noise"),
         (lambda: deviation(privacy.discrete_gaussian(clip=1.0, noise=1.0, fewest=5, clients=5)), "at most 4 clients"),
         (lambda: algorithms.fedavg(WORK, normalise_by=2.0, summed_as=AT_CLIENTS), "leave out normalise_by"),

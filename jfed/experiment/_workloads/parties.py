@@ -55,9 +55,9 @@ def planned(options: Values, source: Data, shape: tuple[int, ...]) -> Parties | 
     party, embedding = options.get("party"), options.get("embedding")
     if party is None and embedding is None:
         if options.get("parties") is not None:
-            _features(options["parties"], source, shape)  # which refuses them also if this row comes first
+            features_of(options["parties"], source, shape)  # which refuses them also if this row comes first
         return None
-    features = _features(options.get("parties"), source, shape)
+    features = features_of(options.get("parties"), source, shape)
     if party is not None and embedding is not None:
         raise ValueError(
             f"compare(party={party!r}): the method vertical always trains all parties together. Write "
@@ -112,7 +112,7 @@ def _known(option: str, party: Any, features: Mapping[str, list[int]]) -> str:
     return str(party)
 
 
-def _features(given: Any, source: Data, shape: tuple[int, ...]) -> dict[str, list[int]]:
+def features_of(given: Any, source: Data, shape: tuple[int, ...]) -> dict[str, list[int]]:
     """The places of each party's features, which together are all."""
     if len(shape) != 1:
         raise ValueError(

@@ -12,7 +12,7 @@ from jax.sharding import Mesh
 from jfed import _machine, _sizes, _stopwatch, mesh, report
 from jfed._distributed import _processes
 from jfed.experiment import _released
-from jfed.experiment.folder import _caption, _folder
+from jfed.experiment.folder import _facts, _folder
 from jfed.experiment.training import _grids, _reuse, _seeds, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._registering import leave_out_unfinished, write_index
@@ -124,7 +124,7 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
             if not is_mine:
                 return None
             best, rounds = _grids.tuned(run, cell, of_cell, title)
-        plan = plan._replace(facts=plan.facts | _caption.tuned_with(cell, rounds))
+        plan = plan._replace(facts=plan.facts | _facts.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
         if task.description.begun_in <= _released.LAST_FORMAT:

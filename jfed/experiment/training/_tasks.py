@@ -13,7 +13,7 @@ from jfed._training import _effects
 from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _released
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _caption, _folder, _identity, _model, _revisions, _user_code
+from jfed.experiment.folder import _facts, _folder, _identity, _model, _revisions, _user_code
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities, _start
 from jfed.experiment.training import _checks, _sharing
@@ -167,5 +167,5 @@ def _task(
     traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
     events = [event for event in events if event.kind != "acted" or not traced.program.endswith(_identity.IN_PYTHON)]
-    facts = _caption.facts(cell, traced)
+    facts = _facts.facts(cell, traced)
     return Task(cell, seeds, now, facts, traced, fixed, doubts, former=None, spread=spread, events=events)
