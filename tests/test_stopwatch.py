@@ -97,3 +97,23 @@ assert "write" not in vars(sys.stderr)
     shown = os.read(reader, 2**16)
     os.close(reader), os.close(writer)
     assert b"jfed: training ours ... 3 s" in shown and shown.endswith(b"\r\x1b[K")
+
+
+@pytest.mark.slow
+def test_the_status_line_leaves_a_prompt_of_input_alone():
+    code = """
+from jfed import _stopwatch
+with _stopwatch.running(), _stopwatch.doing("training", "ours"):
+    input("Go on? ")
+"""
+    reader, writer = pytest.importorskip("pty").openpty()
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), writer)
+    with subprocess.Popen([sys.executable, "-c", code], env=os.environ | {"TERM": "xterm"}, **streams):
+        shown = b""
+        while b"Go on? " not in shown:
+            shown += os.read(reader, 2**16)
+        time.sleep(2 * _status_line._PATIENCE)
+        os.write(reader, b"yes\n")
+        while b"yes" not in shown:
+            shown += os.read(reader, 2**16)
+    assert b"Go on? yes" in shown

@@ -13,6 +13,7 @@ from jfed import algorithms, report
 from jfed.experiment import _words, registry
 from jfed.experiment.folder import _caption
 from jfed.experiment.plan import _design
+from jfed.report import _captions
 from jfed.report._cells import Plan
 from jfed.report._label_words import Words
 
@@ -197,6 +198,26 @@ def test_a_users_method_has_the_values_and_defaults_that_its_code_reads():
 
     cells = cells_of(["fedprox", ours], depth=4, tune={"tried": [1.0, 2.0]})
     assert " Hyperparameters: mu 0.01 (fedprox); pull 0.5 (ours); depth 4 (ours). " in caption_of(cells)
+
+
+def test_a_text_that_a_users_method_has_as_a_default_is_not_published():
+    def ours(work, token="secret", mode="slow", **options):
+        return algorithms.fedavg(work, **options) if token and mode else None
+
+    text = caption_of(cells_of([ours], mode="fast"))
+    assert "mode fast" in text and "secret" not in text
+
+
+def test_models_of_one_name_in_two_files_keep_their_files():
+    cells = {(name, ""): {"model": f"{name}.py:Net, 3 parameters"} for name in "ab"}
+    assert "a.py:Net" in caption(cells) and "b.py:Net" in caption(cells)
+    assert ".py" not in caption({("a", ""): cells["a", ""]})
+
+
+def test_the_guarantee_of_privacy_stays_in_the_short_caption():
+    facts = {name: " ".join([name] * 45) for name in ("data", "model", "graph")} | {"privacy": "ε = 2 and δ = 1e-05"}
+    short, below = _captions.split(_caption.sentences([Plan("a", "", "", 1, facts=facts)], 1))
+    assert "ε = 2" in short and below
 
 
 @pytest.mark.parametrize("seed_of_facts", range(5))

@@ -3,6 +3,7 @@
 import functools
 import warnings
 
+import flax.linen as nn
 import jax.numpy as jnp
 import numpy as np
 import pandas as pd
@@ -10,7 +11,7 @@ import pytest
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
 
-from jfed import algorithms, clients, data, messages, models, run
+from jfed import algorithms, clients, data, mesh, messages, models, run
 
 RNG = np.random.default_rng(0)
 ROWS, DAYS, RATE = 150, 12, 0.05
@@ -65,6 +66,17 @@ def test_many_clients_equal_a_plain_loop(method, remember, tmp_path):
     assert np.isnan(curves["mse"][0, 0]) and curves["bytes_up"][0, -1] == sent
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["cores", "devices", "gpu"])
+def test_the_result_does_not_depend_on_where_clients_train(place, tmp_path, request):
+    if place == "gpu":
+        request.getfixturevalue("pretended_gpu")
+    client_map = clients.sharded(mesh.make((3,), ("clients",)), clients.lanes(1)) if place == "devices" else ...
+    options = {"batch_size": ROWS, "learning_rate": RATE, "standardise": False, "remember": 2, "every": DAYS}
+    curves = compared(["fedavg"], tmp_path, model=LINEAR, client_map=client_map, **options)["fedavg"]
+    assert curves["mse"][0, -1] == pytest.approx(np.nanmean(plain_loop("fedavg", 2, 2)[0]), rel=1e-5)
+
+
 def stream_for_river():
     flights = data.flights()[:2000]
     return flights[["miles_east", "miles"]].to_numpy(np.float32) / 1000, flights["minutes"].to_numpy(np.float32) / 100
@@ -99,7 +111,16 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("change, values", cases(("all", {}), further=[("removed", {}), ("all", {"model": "mlp:8"})]))
+class Normalised(nn.Module):
+    @nn.compact
+    def __call__(self, x, train=False):
+        return nn.Dense(1)(nn.BatchNorm(use_running_average=not train, momentum=0.5)(x))
+
+
+OF_MODELS = [("all", {"model": model}) for model in ("mlp:8", Normalised())]
+
+
+@pytest.mark.parametrize("change, values", cases(("all", {}), further=[("removed", {}), *OF_MODELS]))
 def test_a_change_of_later_examples_changes_no_earlier_result(change, values, tmp_path):
     frames = with_words(FRAME), CHANGES[change](with_words(FRAME))
     with warnings.catch_warnings(action="ignore", category=messages.DoubtfulData):  # of the later scale
@@ -202,7 +223,7 @@ def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_sco
         ({"privacy": "central:8", "public_data": FRAME, "audit": 100}, "Leave out online, or leave out audit"),
         ({"online": 3}, "has dates. Give a duration"),
         ({"train": FRAME.assign(when=DAY)}, "has no dates from which to count days"),
-        ({"train": FRAME.drop(columns="when"), "time": ...}, "it counts rows"),
+        ({"train": FRAME.drop(columns="when"), "time": ...}, "counts the rows in a period"),
         ({"online": "0.1s"}, "the limit is 1,000,000"),
         ({"history": DAYS}, "none is left to test on"),
         ({"history": 0, "standardise": True}, "no example from which to take mean"),

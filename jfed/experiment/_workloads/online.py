@@ -156,7 +156,8 @@ class Online(Examples):
         """That of one period, with the counts by which periods are weighted."""
         if any(_by_name.rests_on(declared, method) for method in (algorithms.heterofl, algorithms.fedrolex)):
             raise ValueError(
-                f"compare(online=...): {declared.name} measures statistics on all stored examples. Leave it out."
+                f"compare(online=...): {declared.name} computes its BatchNorm statistics on all examples, also on "
+                "those that have not arrived yet. Remove this method from the comparison."
             )
         return super().evaluation(algorithm, declared, values | {"metrics": _with_counts(values["metrics"])})
 
@@ -232,12 +233,13 @@ class Online(Examples):
 def _check_method(parts: Made, values: Values) -> None:
     if values["tune"]:
         raise ValueError(
-            "compare(tune=...): online learning has no validation data. Give the values as settings, or as a `grid`, "
-            "which chooses by the tested examples."
+            "compare(tune=...): online learning has no validation data to tune on. Give the values as `settings`, or "
+            "as a `grid`, which chooses the best value by the test results."
         )
     if parts.evaluation.tested == "function" or values.get("summarise") is not None:
         raise ValueError(
-            "compare(online=...): it takes no `evaluate`, `summarise` or clients that test themselves. Give `metrics`."
+            "compare(online=...): online learning tests each example itself, so it takes no `evaluate`, `summarise` or "
+            "clients that test themselves. Remove these, and give your own metrics as `metrics`."
         )
 
 
@@ -249,9 +251,12 @@ def workload(plain: Workload, request: Request) -> Online:
     assert isinstance(plain, Examples)
     remember = values.get("remember")
     if remember is not None:
-        _validate.at_least_one("compare", "remember", remember, "1 trains on each example in one round only")
+        _validate.at_least_one("compare", "remember", remember, "it counts the periods whose examples a client keeps")
     if plain.clients.number * timeline.periods >= 2**31:
-        raise ValueError("compare(online=...): clients times periods must stay below 2^31. Give longer periods.")
+        raise ValueError(
+            "compare(online=...): the number of clients times the number of periods must stay below 2^31. Give longer "
+            "periods as `online`."
+        )
     fields = {field.name: getattr(plain, field.name) for field in dataclasses.fields(plain)}
     fields["clients"] = Streams(**vars(plain.clients), timeline=timeline, remember=remember)
     fields["options"] = {**plain.options, "rounds": min(values["rounds"], timeline.periods)}
@@ -269,8 +274,8 @@ def _scaled_by_history(online: Online) -> Online:
         return online
     if online.blueprint.inputs is not None:
         raise ValueError(
-            "compare(standardise=True): the history has no example from which to take mean and deviation. Give a "
-            "longer history, or standardise=False."
+            "compare(standardise=True): online learning scales inputs by its first periods, the history, but that has "
+            "no example from which to take mean and deviation. Give a higher `history`, or standardise=False."
         )
     return online if online.blueprint.targets is None else online.with_blueprint({"targets": blueprints.UNSCALED})
 
@@ -286,9 +291,10 @@ def _warn_of_other_scale(online: Online) -> None:
         place, features = int(farthest.argmax()), online.request.data.feature_names
         messages.warn(
             messages.DoubtfulData,
-            f"compare(online=...): scaled by its history, the feature {features[place] if features else place!r} "
-            f"later reaches {farthest.max():,.0f}, on which training may fail",
-            "Give a longer history or public_data=FILE, or leave that column out",
+            f"compare(online=...): the feature {features[place] if features else place!r} later reaches "
+            f"{farthest.max():,.0f} standard deviations of the first periods, by which it is scaled, so training may "
+            "fail",
+            "Give a higher `history` or public_data=FILE, or leave that column out",
         )
 
 
@@ -296,13 +302,26 @@ def _check_request(plain: Workload, request: Request) -> None:
     assert request.data.timeline is not None
     others = (*(name for name in names("scenario") if name != "remember"), "server_data", "validation", "devices")
     if odd := [name for name in others if request.values.get(name) is not None]:
-        raise ValueError(f"compare({odd[0]}=...): it does not combine with online learning. Leave one of them out.")
+        raise ValueError(
+            f"compare({odd[0]}=...): this option does not combine with online learning. Leave out `{odd[0]}` or "
+            "`online`."
+        )
     if request.validates:
-        raise ValueError("compare(online=...): it has no validation data. Leave out `result` and `patience`.")
-    if not isinstance(plain, Examples) or PERIOD not in examples_of(request.options["train"]):
-        raise ValueError("compare(online=...): it needs a model, and the same examples for all methods of a setting.")
+        raise ValueError(
+            "compare(online=...): online learning has no validation data to choose a round or to stop early. Leave out "
+            "`result` and `patience`."
+        )
+    if not isinstance(plain, Examples):
+        raise ValueError(
+            "compare(online=...): online learning needs a model and examples. Give these, or leave out `online`."
+        )
+    if PERIOD not in examples_of(request.options["train"]):
+        raise ValueError(
+            "compare(online=...): all methods of a setting must see the same stream, but one has its own `train`. Give "
+            "`train` to compare or to the setting instead."
+        )
     if request.values["rounds"] <= request.data.timeline.history:
         raise ValueError(
             f"compare(rounds={request.values['rounds']}): the first {request.data.timeline.history} rounds train on "
-            "the history, and test nothing. Leave rounds out, or give a lower history."
+            "the history, and test nothing, so there would be no result. Leave out `rounds`, or give a lower `history`."
         )

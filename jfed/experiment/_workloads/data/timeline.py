@@ -55,14 +55,18 @@ def length_in(options: Values) -> Length | None:
         value = value.lower() == "true"
     if value is None or value is False:
         if options.get("history") is not None:
-            raise ValueError("compare(history=...): it counts the periods of online learning. Give online too.")
+            raise ValueError(
+                "compare(history=...): this option counts the first periods of online learning, which is off. Give "
+                "online too, or leave out `history`."
+            )
         return None
     if value is True:
         return Length(None)
     found = re.fullmatch(r"(\d+\.?\d*(?:e-?\d+)?)? ?([a-z]*)", str(value).strip())
     if found is None or (found[2] and found[2] not in _UNITS) or not 0 < float(found[1] or bool(found[2])) < np.inf:
         raise ValueError(
-            f"compare(online={_validate.shown(value)}): it is the length of a period. Give a duration in s, min, h, d "
+            f"compare(online={_validate.shown(value)}): `online` must be the length of a period. Give a duration in s, "
+            "min, h, d "
             "or w, such as 6h, or a positive number."
         )
     return Length(float(found[1] or 1), _UNITS.get(found[2], ""))
@@ -71,11 +75,18 @@ def length_in(options: Values) -> Length | None:
 def check_times(length: Length, times: "Times", column: str) -> None:
     """Refuses a length that has no meaning for a column of times."""
     if length.unit and times.kind != "dates":
-        fix = "Give a number in its units" if times.kind == "numbers" else "Write its dates as in 2024-12-31"
-        raise ValueError(f"compare(online=...): {column!r} has no dates from which to count {length.unit}s. {fix}.")
+        fix = (
+            "Give `online` as a number in the units of that column"
+            if times.kind == "numbers"
+            else "Write its dates as in 2024-12-31"
+        )
+        raise ValueError(
+            f"compare(online=...): the column {column!r} has no dates from which to count {length.unit}s. {fix}."
+        )
     if length.amount is not None and not length.unit and times.kind != "numbers":
         raise ValueError(
-            f"compare(online={length.amount:g}): {column!r} has dates. Give a duration such as 1d, or online=True for "
+            f"compare(online={length.amount:g}): this period has no unit, but the column {column!r} has dates. Give a "
+            "duration such as 1d, or online=True for "
             "a period for each date."
         )
 
@@ -112,7 +123,10 @@ def online(whole: Data, length: Length, options: Values) -> Data:
     if options.get("test") is not None:
         raise ValueError("compare(test=...): online learning tests on each example as it arrives. Leave test out.")
     if whole.kind == "texts" or not isinstance(examples_of(whole.train), dict):
-        raise ValueError("compare(online=...): it needs a table, images, or arrays in a dict. Give such data.")
+        raise ValueError(
+            "compare(online=...): online learning needs a table, images, or a dict of arrays such as {'x': x, 'y': y}. "
+            "Give such data, or leave out `online`."
+        )
     if (options.get("horizon") or 1) != 1:
         raise ValueError("compare(horizon=...): online learning forecasts the next row only. Leave horizon out.")
     has_times = options.get("time") is not None
@@ -130,7 +144,8 @@ def _in_stored_order(train: Tree, length: Length) -> Tree:
     """Lets a fixed number of rows of each client arrive in each period."""
     if length.unit or (length.amount or 1) % 1:
         raise ValueError(
-            "compare(online=...): without a column of times it counts rows. Give a whole number, or time=COLUMN."
+            "compare(online=...): without a column of times, `online` counts the rows in a period. Give a whole "
+            "number, or name the column of times by time=COLUMN."
         )
     rows = _parts.rows_of(train)
     place = _parts.ranks(rows.owner, np.arange(len(rows.owner)))
@@ -140,11 +155,14 @@ def _in_stored_order(train: Tree, length: Length) -> Tree:
 def _checked_history(given: Any, periods: np.ndarray) -> int:
     history, count = OPTIONS["history"].default if given is None else given, int(periods.max()) + 1
     if not _validate.is_whole(history, 0):
-        raise ValueError(f"compare(history={_validate.shown(history)}): it counts periods. Give 0 or a higher number.")
+        raise ValueError(
+            f"compare(history={_validate.shown(history)}): `history` counts the periods that are known at the start. "
+            "Give a whole number of at least 0."
+        )
     if history >= count:
         raise ValueError(
-            f"compare(history={history}): the data have {count:,} periods, so none is left to test on. Give a lower "
-            "history, or shorter periods as `online`."
+            f"compare(history={history}): the data have {count:,} periods, and the first {history:,} are only trained "
+            "on, so none is left to test on. Give a lower `history`, or shorter periods as `online`."
         )
     if 10 * (with_rows := len(np.unique(periods))) < count:
         messages.warn(
@@ -172,14 +190,14 @@ def _with_rules_of_history(whole: Data, is_history: np.ndarray) -> Data:
     if not is_history.any() and (needy := [*before, *whole.rules.gaps]):
         raise ValueError(
             f"compare(history=0): the column {needy[0]!r} has words or missing values, whose encoding must come from "
-            "earlier rows. Give a history, or public_data=FILE."
+            "earlier rows. Give a `history` above 0, or a table with such rows as public_data=FILE."
         )
     whole = public.with_rules_of(whole, np.asarray(examples_of(whole.train)["x"])[is_history])
     assert whole.rules is not None
     if later := [name for name, words in before.items() if whole.rules.columns[name] != words]:
         messages.note(
-            f"The columns {_validate.shown(later)} have words that the history lacks, which count as missing. "
-            "public_data=FILE can list all words."
+            f"The columns {_validate.shown(later)} have categories that first appear after the history, and these "
+            "count as missing values. To keep them, give a table that has all categories as public_data=FILE."
         )
     return whole
 
