@@ -75,11 +75,15 @@ def stamps_images(clean: Tree, wanted: Tree) -> bool:
 
 def _check_goal(attack: Any, examples: Tree, wanted: Tree, counts: np.ndarray) -> None:
     largest = int(examples["y"].max())
-    if np.max(wanted["y"]) > largest or not np.any(counts):
+    if np.max(wanted["y"]) > largest:
         raise ValueError(
-            f"compare(attack={_validate.shown(attack)}): the attack's target or source is not a class with examples. "
-            f"The data have the classes 0 to {largest}, so choose a target and a source among those that have "
-            "examples."
+            f"compare(attack={_validate.shown(attack)}): the attack's target is not a class of the data, which have "
+            f"the classes 0 to {largest}. Choose one of these as the target."
+        )
+    if not np.any(counts):
+        raise ValueError(
+            f"compare(attack={_validate.shown(attack)}): no training example has a class that the attack aims to "
+            f"change. Choose as its source a class from 0 to {largest} that has examples and is not the target."
         )
     if isinstance(attack, str) and not _spelling.is_own(attack) and stamps_images(examples, wanted):
         _warn_of_trigger(attack, examples["x"], wanted["x"])
@@ -136,9 +140,9 @@ def _warn_of_absence(attackers: int, cohort: int, num_clients: int, rounds: int)
     if attackers and in_one_round**rounds > _RARE:
         warn(
             DoubtfulComparison,
-            f"compare(attackers={attackers}): in {100 * in_one_round**rounds:.0f} % of runs no attacker is sampled "
-            "during the rounds of the attack, so these runs are not attacked",
-            f"Use more attackers, a longer attack, or cohort={num_clients}.",
+            f"compare(attack=...): only {attackers} of the {num_clients} clients attack, so in "
+            f"{100 * in_one_round**rounds:.0f} % of runs no attacker is sampled while the attack lasts",
+            f"Raise `attackers`, let the attack last more rounds, or give cohort={num_clients}.",
         )
 
 

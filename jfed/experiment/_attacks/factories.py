@@ -302,8 +302,8 @@ def _check_method(label: str, attack: Any, method: Callable, values: Mapping[str
             ""
             if has_work
             else (
-                "does not take the work (the clients' local training), which this attack changes. Add an argument "
-                "`work` to the method, and train the clients with it"
+                "does not take the work (the clients' local training), which this attack changes. Give the attack to "
+                "the other methods only, or let a method of your own train its clients with an argument `work`"
             )
         )
     else:

@@ -57,10 +57,15 @@ class Job:
         """Traces it, and refuses a method whose clients no choice would reach."""
         is_free = "client_map" in _by_name.takes(cell.method) - cell.values.keys()
         if not is_free or _declaration.of(cell.made().algorithm).in_python:
+            if "client_map" in cell.values:
+                raise ValueError(
+                    "check(client_map=...): the check tunes the default client map, so it cannot use yours. Leave out "
+                    "client_map."
+                )
             raise ValueError(
-                f"check: {cell.label} cannot be tuned, since it has no compiled round with the default client map. "
-                "Leave out the arguments method and client_map; the schedule found for FedAvg applies to all methods "
-                "with this model and batch size."
+                f"check(method=...): {cell.label} cannot be tuned, since it does not train its clients by a "
+                "`client_map` in a compiled round. Leave out `method`; the schedule found for FedAvg applies to all "
+                "methods with this model and batch size."
             )
         self._made = cell.with_values({"client_map": self._client_map}).made()
         self._seen: list[tuple[Choice, list[Schedule]]] = []

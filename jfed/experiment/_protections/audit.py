@@ -30,10 +30,15 @@ def check(cell: Cell) -> None:
     _validate.whole_number(
         "compare", "audit", cell.probes["audit"], "give the number of canaries, such as 1000", low=20
     )
-    if not cell.declared.global_model or not isinstance(cell.clients.first_examples(), Mapping):
+    if not cell.declared.global_model:
         raise ValueError(
-            "compare(audit=...): a privacy audit needs a method with a global model, and examples in a dict. To run "
-            f"{cell.label} without the audit, give it audit=none."
+            f"compare(audit=...): a privacy audit watches the global model, but {cell.label} has none. To run this "
+            "method without the audit, give it audit=none."
+        )
+    if not isinstance(cell.clients.first_examples(), Mapping):
+        raise ValueError(
+            "compare(audit=...): a privacy audit can add its canaries only to examples that are a dict of arrays. Give "
+            "the examples as a dict such as {'x': inputs, 'y': labels}, or leave out audit."
         )
 
 

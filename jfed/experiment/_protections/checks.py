@@ -97,15 +97,16 @@ def _passes(cell: Cell, kind: str) -> bool:
 
 def _check_options(cell: Cell) -> None:
     takes, own = _by_name.takes(cell.method), cell.given & {*cell.values}
-    if "secure_sum" in cell.system.values and ("summed_as" not in takes or cell.values.get("summed_as") is not None):
-        why = (
-            "it already has its own `summed_as`"
-            if "summed_as" in takes
-            else "it takes no argument `summed_as`, through which the server would get the secure sum"
-        )
+    if "secure_sum" in cell.system.values and "summed_as" not in takes:
         raise ValueError(
-            f"compare(secure_sum=...): {cell.label} cannot use secure aggregation, since {why}. To run this method "
-            "without secure aggregation, give it secure_sum=none."
+            f"compare(secure_sum=...): {cell.label} cannot use secure aggregation, since it takes no argument "
+            "`summed_as`, through which it would get the secure sum. To run this method without secure aggregation, "
+            "give it secure_sum=none."
+        )
+    if "secure_sum" in cell.system.values and cell.values.get("summed_as") is not None:
+        raise ValueError(
+            f"compare(secure_sum=..., summed_as=...): both options set how the server of {cell.label} sums the "
+            "updates. Remove summed_as from this method, or keep summed_as and give the method secure_sum=none."
         )
     if "secure_sum" in cell.system.values and _is_in_python(cell):
         raise ValueError(
@@ -127,8 +128,8 @@ def _check_options(cell: Cell) -> None:
         )
     if cell.private is None and "audit" in cell.probes:
         raise ValueError(
-            f"compare(audit=...): {cell.label} claims no guarantee through the option privacy, so there is nothing to "
-            "audit. Give privacy=central:8 too."
+            f"compare(audit=...): an audit tests the budget of the option `privacy`, but {cell.label} runs without "
+            "that option. Give a budget such as privacy=central:8, or give this method audit=none."
         )
     if cell.private is None:
         return
@@ -159,10 +160,10 @@ def _check_options(cell: Cell) -> None:
             f"the one that you gave. Leave out the argument `{name}`."
         )
     if budget.apart is not None and not cell.system.invites:
+        fix = "Give train_when too" if cell.system.available is None else "Give a cohort below the number of clients"
         raise ValueError(
             "compare(privacy=...): `apart` limits how often a device is invited, which applies only if the server "
-            "samples a cohort among the devices that meet train_when. Give train_when too, or remove `apart` from the "
-            "budget."
+            f"samples a cohort among the devices that meet train_when. {fix}, or remove `apart` from the budget."
         )
     if budget.kind != "example" and cell.declared.clients == "pooled":
         raise _Refused("it pools the examples of all clients, so there are no client updates to protect.")
@@ -232,9 +233,9 @@ def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages
     hides_sizes = getattr(parts.sampler, "capacity", None) is not None
     reveals = traced.reveal_examples(hides_sizes=hides_sizes, noise=_declaration.noise_of(declaration.guarantee))
     has_no_noise = reveals and traced.reveal_examples(hides_sizes=hides_sizes)
-    refuse(f"{flows.LEAK}." if has_no_noise else "")
+    option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
+    refuse(f"{flows.LEAK}. A method of your own must pass on the `{option}` that it gets." if has_no_noise else "")
     if reveals:
-        option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
         return (
             "the method adds its own noise instead of the noise that is calibrated for the privacy budget. Make the "
             f"method pass on the `{option}` that it gets, or give it privacy=none"

@@ -25,7 +25,7 @@ def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
     is_void = declaration.guarantee == _declaration.VOID
     if is_void:
         what, _, fix = (cell.voided or cell.workload.exposes or cell.workload.exposes_clients).partition(". ")
-        messages.warn(messages.NoPrivacyGuarantee, f"{cell.label}: {what}, so no epsilon holds", fix)
+        messages.warn(messages.NoPrivacyGuarantee, f"{cell.label}: {what}. As a result, no epsilon holds", fix)
     own = _devices(cell, declaration) | ({} if cell.private is None or is_void else _budget(cell, declaration))
     if fewest := protection_of(declaration.parts.summed_as).fewest:
         own["secure_sum"] = f"{fewest:,} updates"

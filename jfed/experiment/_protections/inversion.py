@@ -33,10 +33,16 @@ def check(cell: Cell) -> None:
     """Refuses examples that neither attack could recover."""
     examples = cell.clients.first_examples()
     x = examples.get("x") if isinstance(examples, Mapping) else None
-    if getattr(x, "ndim", 0) < 2 or (_are_tokens(x) and cell.blueprint.vocabulary is None):
+    if getattr(x, "ndim", 0) < 2:
         raise ValueError(
-            "compare(invert=True): the inversion attack needs examples whose 'x' is one array of floats or images, or "
-            "of tokens if the model is given by name. Use such data, or leave out invert."
+            "compare(invert=True): the inversion attack needs examples whose 'x' is one array of feature vectors, "
+            "images or token sequences. Give the inputs in that form, or leave out invert."
+        )
+    if _are_tokens(x) and cell.blueprint.vocabulary is None:
+        raise ValueError(
+            "compare(invert=True): the integer inputs are read as tokens, but jfed does not know this model's "
+            "vocabulary, which the inversion attack needs. Give a classifier or language model by name, convert the "
+            "inputs to floats if they are not tokens, or leave out invert."
         )
 
 

@@ -11,7 +11,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment._protections import audit, checks, inversion
 from jfed.experiment._protections.private import Private, budget_of
-from jfed.experiment._protections.system import system
+from jfed.experiment._protections.system import OF_DEVICES, system
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
@@ -62,7 +62,7 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     is_sampled &= "cohort" in _by_name.takes(cell.sampler)
     devices = system(cell.label, of_system, cell.workload, is_sampled=is_sampled, once=once)
     if devices.fleet is not None:
-        _check_one_clock(cell)
+        _check_one_clock(cell, [name for name in OF_DEVICES if name in devices.values])
     if "first" in devices.values and "duration" in _by_name.takes(cell.method):
         messages.note(
             f"{cell.label} is asynchronous, so it ignores first={devices.values['first']}. Its buffer size decides how "
@@ -91,19 +91,20 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
     return cell
 
 
-def _check_one_clock(cell: Cell) -> None:
-    """Refuses any other source of time in a cell that gets a fleet."""
-    if cell.clock is not None:
-        raise ValueError(
-            "compare(clock=...): the clock and a fleet, which options such as deadline also imply, would both simulate "
-            f"the time of {cell.label}. Leave one of them out."
+def _check_one_clock(cell: Cell, of_fleet: list[str]) -> None:
+    """Refuses any other source of time in a cell that gets a fleet by these options."""
+
+    def refusal(option: str) -> ValueError:
+        return ValueError(
+            f"compare({option}=...): the time of {cell.label} would be simulated twice, by `{option}` and by the "
+            f"devices that you ask for with {' and '.join(f'`{name}`' for name in of_fleet)}. Leave one of them out."
         )
+
+    if cell.clock is not None:
+        raise refusal("clock")
     cell.workload.check_fleet(cell.label)
     if "duration" in cell.given:
-        raise ValueError(
-            "compare(duration=...): duration and a fleet, which options such as deadline also imply, would both "
-            f"simulate the time of {cell.label}. Leave one of them out."
-        )
+        raise refusal("duration")
 
 
 def _probes(options: Values) -> Values:

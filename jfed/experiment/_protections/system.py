@@ -62,9 +62,9 @@ class System:
         declaration = _declaration.of(algorithm)
         if declaration.clock is not None:
             raise ValueError(
-                f"compare({min(self.values)}=...): this option simulates devices, but one of the methods already "
-                "simulates time with systems.clocked. Remove systems.clocked from that method, or leave out this "
-                "option."
+                f"compare({min(self.values.keys() & {*OF_DEVICES})}=...): this option simulates devices, but one of "
+                "the methods already simulates time with systems.clocked. Remove systems.clocked from that method, or "
+                "leave out this option."
             )
         steps = getattr(declaration.parts.work or values["work"], "steps", None)
         clocked = systems.clocked(

@@ -204,7 +204,7 @@ class Site:
         if cell is None or not 0 <= seed < plan.seeds:
             own = f"{', '.join(one.title for one in plan.cells)} with seeds={plan.seeds}"
             raise ValueError(
-                f"the server runs seed {seed} of {asked['method']}, and this site has {own} in its configuration. Use "
+                f"the server runs seed {seed} of {asked['method']}, but this site's configuration has only {own}. Use "
                 "the same configuration file at the server and at this site."
             )
         if differences := terms.differences(of_server, terms.declared(cell)):
@@ -243,11 +243,14 @@ class Site:
 
     def _read(self, file: Any, rules: Rules, task: str) -> Tree:
         withheld = {*map(_cells.folded, self._reading["leave_out"])}
-        if rules.label != self._reading["label"] or withheld & {*map(_cells.folded, rules.columns)}:
+        fix = "Use the same label and leave_out on all machines, and for any model that is given as start_from."
+        if rules.label != self._reading["label"]:
             raise ValueError(
-                "the server's encoding predicts another label, or uses a column that this site lists in leave_out. Use "
-                "the same label and leave_out on all machines, and a start_from model that was trained with these."
+                f"the server predicts the column {rules.label!r}, but this site's label is {self._reading['label']!r}. "
+                f"{fix}"
             )
+        if withheld & {*map(_cells.folded, rules.columns)}:
+            raise ValueError(f"the server's model reads a column that this site lists in leave_out. {fix}")
         present = {_cells.folded(name) for name in _sites.header(file, label=rules.label, **self._form)}
         if absent := [name for name in (rules.label, *rules.columns) if _cells.folded(name) not in present]:
             raise ValueError(

@@ -128,8 +128,9 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
         return Blueprint()
     if not isinstance(examples, Mapping) or not {"x", "y"} <= examples.keys():
         raise ValueError(
-            f"compare(model={model!r}): a model that is given by name needs examples of the form "
-            "{'x': inputs, 'y': labels}. Give the examples in that form, or give a models.Model instead of a name."
+            f"compare(train): the model {model!r} needs examples of the form "
+            "{'x': inputs, 'y': labels}. Give the examples in that form, or give your own models.Model, loss and "
+            "metrics."
         )
     x, y = frames.numbers(examples["x"]), examples["y"]
     has_several = isinstance(x, tuple | list | Mapping)

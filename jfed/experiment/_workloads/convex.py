@@ -224,10 +224,14 @@ def _counting(algorithm: Algorithm, work: ClientWork, num_clients: int) -> Algor
 def _problem(options: Values, source: Data) -> tuple[Problem, _Moments | None]:
     """The problem that the options name, and the moments by which its features are standardised."""
     named, train = options.get("problem"), options["train"]
+    if named is None:
+        raise ValueError(
+            "compare(problem=...): only some of the methods or settings have a problem, but if one has, all need one. "
+            "Give each a problem, such as problem='logistic', or run the others in a separate comparison."
+        )
     if not (isinstance(named, str | Problem) or callable(named)):
         raise ValueError(
-            f"compare(problem={named!r:.40}): this value is not a problem, and if one setting has a problem, all "
-            "settings need one. Give each setting the name of a problem, such as 'logistic'."
+            f"compare(problem={named!r:.40}): this value is not a problem. Give the name of one, such as 'logistic'."
         )
     function = registry.found("problem", named).function if isinstance(named, str) else named
     takes_data = "clients" in _by_name.takes(function)

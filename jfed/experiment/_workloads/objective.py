@@ -53,9 +53,10 @@ def planned(request: Request, train: Tree) -> tuple[Blueprint, Task]:
         plan = plan._replace(outputs=len(source.words), vocabulary=len(source.words))
     if standardises(options):
         if builds_own_model or "metrics" in options:
+            default = ", which is on by default for tables," * (source.rules is not None)
             raise ValueError(
-                "compare(standardise=True): this option cannot be applied to a custom loss, metrics or work. Give "
-                "standardise=False, and build your functions from models.standardised(model, mean, deviation)."
+                f"compare(standardise=True): this option{default} cannot be applied to a custom loss, metrics or work. "
+                "Give standardise=False, and build your functions from models.standardised(model, mean, deviation)."
             )
         plan = plan._replace(inputs=input_moments(request, train))
     if has_criterion and plan.targets:  # its outputs may be logits
@@ -72,11 +73,15 @@ def _with_parties(plan: Blueprint, request: Request) -> Blueprint:
     options = {name: x for name, x in request.options.items() if name in parties.OPTIONS}
     if all(x is None for x in options.values()):
         return plan
-    if plan.name is None or "loss" in request.options:
+    if plan.name is None:
         raise ValueError(
-            "compare(model): each party needs a network of its own size, so the model must be given by name and "
-            "without a custom loss. Give a name such as mlp:64, or mine.py:net for a function that takes num_features "
-            "and num_classes."
+            "compare(model): each party needs a network of its own size, so the model must be given by name. Give a "
+            "name such as mlp:64, or mine.py:net for a function that takes num_features and num_classes."
+        )
+    if "loss" in request.options:
+        raise ValueError(
+            "compare(loss=...): with parties, compare builds each party's network and the loss itself, so it cannot "
+            "use your loss. Leave out `loss`."
         )
     return plan._replace(parties=parties.planned(options, request.data, tuple(plan.shape)))
 

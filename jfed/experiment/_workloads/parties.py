@@ -131,10 +131,16 @@ def features_of(given: Any, source: Data, shape: tuple[int, ...]) -> dict[str, l
         )
     columns = _columns(given)
     owners = {column: party for party, own in columns.items() for column in own}
-    if len(owners) < sum(map(len, columns.values())) or sum(not own for own in columns.values()) > 1:
+    listed = [column for own in columns.values() for column in own]
+    if len(owners) < len(listed):
         raise ValueError(
-            "compare(parties): a column is given to two parties, or several parties are listed without columns. Give "
-            "each column to one party, and list at most one party without columns, which gets the rest."
+            f"compare(parties): the column {max(listed, key=listed.count)!r} is listed twice. List each column once, "
+            "since two parties cannot share a column."
+        )
+    if sum(not own for own in columns.values()) > 1:
+        raise ValueError(
+            "compare(parties): several parties are listed without columns, but only one party can get the remaining "
+            "columns. List the columns of the others, as in bank=age,job."
         )
     of_features = [_column_of(name, owners) for name in names]
     if unknown := [column for column in owners if column not in of_features]:

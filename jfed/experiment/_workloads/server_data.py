@@ -36,6 +36,11 @@ def held_out(request: Request) -> tuple[Request, Tree]:
             f"compare(server_data={_validate.shown(share)}): it must be the share of the training examples that the "
             "server holds. Give a float between 0 and 1, such as 0.1."
         )
+    if isinstance(train, Mapping) and "x" not in train:
+        raise ValueError(
+            "compare(server_data=...): this option needs examples whose inputs are named 'x'. Rename the inputs, or "
+            "leave out server_data."
+        )
     if not _can_share(train) or request.data.text is not None or request.options.get("problem") is not None:
         raise ValueError(
             "compare(server_data=...): this option needs fixed training examples, not a function of the seed, a graph, "
@@ -44,10 +49,12 @@ def held_out(request: Request) -> tuple[Request, Tree]:
         )
     hidden = [name for name in _HIDE_EXAMPLES if request.values.get(name) is not None]
     if hidden or request.data.gap is not None:
+        why = "this option cannot be combined with a split of the data by time"
+        if hidden:
+            why = f"the server would keep examples that the option {hidden[0]} should hide or change"
         raise ValueError(
-            f"compare(server_data=...): the server would keep examples that the option {(hidden or ['split'])[0]} "
-            "should hide or change. Leave out server_data, and pass the server's examples to the method yourself, as "
-            "in FedDF's public=inputs."
+            f"compare(server_data=...): {why}. Leave out server_data, and pass the server's examples to the method "
+            "yourself, as in FedDF's public=inputs."
         )
     rest, examples = request.memo.once(("server data", train, share), lambda: _split(train, share))
     source = request.data._replace(train=rest) if request.data.train is train else request.data

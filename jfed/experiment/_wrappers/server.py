@@ -43,9 +43,10 @@ def _with_server(cell: "Cell", values: Values) -> Changes:
         if option not in _reads(cell) or values.get(option) is None:
             continue
         if argument not in arguments[len(unnamed) :] or argument in named:
+            why = f"its {argument} is already set after the colon" if argument in arguments else f"it has no {argument}"
             raise ValueError(
-                f"compare({option}=...): server={text} would ignore it, since that optimizer has no such argument or "
-                f"already has a value for it. Leave out {option}, or give {option}=none to {cell.label} alone."
+                f"compare({option}=...): this option has no effect on the optimizer server={text}, since {why}. Leave "
+                f"out {option}, or give {option}=none to {cell.label} alone."
             )
         supplied[argument] = values[option]
     server = registry.made("server", text, supplied)

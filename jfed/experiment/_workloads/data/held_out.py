@@ -57,8 +57,11 @@ def at_random(whole: Data) -> Data:
     unit = "images" if whole.kind == "images" else "rows"
     is_test = _held_out(y if by_class else np.zeros(len(y), int), owner, keep_clients=has_clients)
     if not is_test.any():
-        cure = "Add a folder test/ with test images" if whole.kind == "images" else "Give a second table as --test FILE"
-        raise ValueError(f"compare(train): the data have no test set, and too few {unit} to hold some out. {cure}.")
+        cure = "a folder test/ with test images" if whole.kind == "images" else "a test set as `test` (--test)"
+        raise ValueError(
+            f"compare(train): the data have no test set, and too few {unit} to hold some out. Add more {unit}, or "
+            f"provide {cure}."
+        )
 
     def part(chosen: np.ndarray) -> Tree:
         rows = jax.tree.map(lambda x: np.asarray(x)[chosen], examples)

@@ -130,7 +130,10 @@ def _splits(source: Any) -> Splits:
 
 def _name(option: str, parts: Splits, name: Any) -> str:
     if str(name) not in parts:
-        raise ValueError(f"compare({option}={name!r}): the data set has no such split. Name one of {list(parts)}.")
+        raise ValueError(
+            f"compare({option}): the data set has no split {name!r}. Give one of its splits {list(parts)} as "
+            f"`{option}`."
+        )
     return str(name)
 
 
@@ -166,11 +169,13 @@ def _label(dataset: Any, columns: Sequence[str], options: Values) -> str:
     of_classes = [name for name in _hugging_face.columns_of(dataset, "ClassLabel") if name in columns]
     candidates = [name for name in named or of_classes if name != options.get("client")]
     label = options.get("label", candidates[0] if len(candidates) == 1 else None)
-    if label not in columns:
+    if label is None:
         raise ValueError(
-            f"compare(label={label!r}): the column to predict is missing or ambiguous. Set label to one of "
-            f"{candidates or list(columns)}."
+            "compare: it is not clear which column of the data set to predict. Give one of "
+            f"{candidates or list(columns)} as `label`."
         )
+    if label not in columns:
+        raise ValueError(f"compare(label={label!r}): the data set has no such column. Choose among {list(columns)}.")
     return str(label)
 
 
@@ -216,8 +221,8 @@ def _check_classes(parts: Splits, label: str) -> None:
     for names in zip(*(one.features[label].names for one in named), strict=False):
         if len({*names}) > 1:
             raise ValueError(
-                f"compare(label={label!r}): the data sets number their classes differently, so one number stands for "
-                f"the classes {sorted({*names})}. Load all splits in one call, or align them with "
+                f"compare: the data sets number the classes in the column {label!r} differently, so one number stands "
+                f"for the classes {sorted({*names})}. Load all splits in one call, or align them with "
                 "Dataset.align_labels_with_mapping."
             )
 
@@ -227,11 +232,17 @@ def _input(dataset: Any, row: Values, others: set[Any], options: Values) -> str:
     arrays = [name for name in row if name not in others and np.ndim(row[name][0]) > 0]
     candidates = [name for name in arrays if name not in dataset.column_names] or arrays
     name = options.get("image", candidates[0] if len(candidates) == 1 else None)
-    if name not in row:
+    if name is not None and name not in row:
+        raise ValueError(f"compare(image={name!r}): the data set has no such column. Choose among {list(row)}.")
+    if name is None and not candidates:
         raise ValueError(
-            f"compare: the model takes one input column, but the data set has {candidates or list(row)}. Exclude the "
-            "other columns by leave_out, or for several inputs read the data with data.from_hugging_face and give your "
-            "own loss."
+            f"compare: none of the columns {list(row)} contains arrays that could be the model's input. Add such a "
+            "column with Dataset.map or with a transform."
+        )
+    if name is None:
+        raise ValueError(
+            f"compare: the model takes one input column, but the data set has {candidates}. Exclude the other columns "
+            "by leave_out, or for several inputs read the data with data.from_hugging_face and give your own loss."
         )
     return name
 

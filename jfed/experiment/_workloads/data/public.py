@@ -12,15 +12,10 @@ if TYPE_CHECKING:
     from jfed.data.table import Rules
     from jfed.experiment._workloads.data.record import Data
 
-_FIX = (
-    "Give public_data=FILE to compute these on public data, or public_data=test if the test examples are public and "
-    "belong to no client"
-)
-
 OF_CLIENTS = (
     "the test examples that serve as public data were held out from the clients, so the saved model would contain "
-    "statistics of each client's data without noise. Give public_data=FILE, or give examples of other clients as "
-    "test=FILE."
+    "statistics of each client's data without noise. Give separate public examples as `public_data`, or give examples "
+    "of other clients as `test`."
 )
 
 
@@ -38,10 +33,12 @@ def exposed(source: "Data", blueprint: blueprints.Blueprint, *, symmetric_pixels
     }
     if not (names := [name for name, is_taken in taken.items() if is_taken]) and rules is None:
         return ""
+    public = "FILE" if rules is not None or source.words else "{'x': inputs, 'y': labels}"
     # Rules always hold the mean of each column, for gaps in a later table.
     return (
         f"the saved model would contain {' and '.join(names or ['the column means'])}, computed on the data of all "
-        f"clients without noise. {_FIX}."
+        f"clients without noise. Give public_data={public} to compute these on public data, or public_data='test' if "
+        "the test examples are public and belong to no client."
     )
 
 

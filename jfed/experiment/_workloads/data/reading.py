@@ -123,24 +123,34 @@ def _with_public(train: Any, test: Any, options: Values, name: str | None) -> Da
     whole = _read(train, test, options | {"like": test if is_test else source}, name)
     whole = whole._replace(shares_clients=is_test and test is None and not whole.data_set and whole.own_test is None)
     if whole.kind == "texts":
-        if whole.vocabulary_of == "train" or not is_file:
+        if not is_file:
+            raise ValueError(
+                "compare(public_data=...): for next-word prediction, the public data must be a file of texts, on which "
+                "the vocabulary is counted. Give the path of that file."
+            )
+        if whole.vocabulary_of == "train":
             raise ValueError(
                 "compare(public_data=...): the vocabulary has been counted on the training texts already, not on the "
-                "public ones. Give the training and the public texts as file paths, or read them with "
-                "data.read_words(..., vocabulary_of=FILE)."
+                "public ones. Give the training texts as a file path, or read them with data.read_words(..., "
+                "vocabulary_of=FILE)."
             )
         return whole._replace(public=whole.test, shares_clients=whole.shares_clients and whole.vocabulary_of == "test")
     if is_test and (whole.test is None or isinstance(whole.test, float)):
         raise ValueError(
             "compare(public_data='test'): there is no fixed test set to treat as public, since each seed holds out "
-            "other test examples. Give test examples as `test`, or give public_data=FILE."
+            "other test examples. Give test examples as `test`, or give separate public examples as `public_data`."
         )
     if whole.rules is not None and whole.public is None:
+        if not (frames.is_frame(options["public_data"]) or is_test or (is_file and not tables.are_several(source))):
+            raise ValueError(
+                "compare(public_data=...): the training data are a table, so the public data must be one table too. "
+                "Give a single file or a DataFrame with the same columns."
+            )
         if not is_test:
             raise ValueError(
-                "compare(public_data=...): the training table was encoded without the public data, since it was read "
-                "beforehand or public_data is not a table's file. Give both the training table and the public table as "
-                "file paths."
+                "compare(public_data=...): the columns of the training table have been encoded already, without the "
+                "public data. Give the training table as a file path or a DataFrame, so that compare can encode it by "
+                "the public table."
             )
         whole = whole if options.get("prior", Prior()).kept.rules else public.with_rules_of_test(whole)
     if is_test or whole.public is not None:
@@ -199,9 +209,10 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
         train = alignment.unless_alike(alignment.OF_START, train, kept.rules)
     if options.get("id") is not None:
         if time is not None or like is not None or is_whole:
+            other = "time" if time is not None else "problem" if is_whole else "public_data"
             raise ValueError(
-                "compare(id=...): tables that are joined by `id` cannot be used with time, problem or a file as "
-                "public_data. Join the parties' tables into one file first, and leave out id."
+                f"compare(id=..., {other}=...): tables that are joined by `id` cannot be used with `{other}`. Join the "
+                "parties' tables into one file first, and leave out id."
             )
         name = name or (_files.located(train).absolute().name if isinstance(train, str | os.PathLike) else "")
         own = {name: options[name] for name in options.keys() & {*of_reader("table")} - {"download"}}
@@ -237,10 +248,8 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
                 train = alignment.recoded(alignment.OF_START, train, kept.rules)
             test = own_test if test is None else test
     if isinstance(train, graphs.Graph) and (in_time or is_whole):
-        raise ValueError(
-            f"compare({min(in_time, default='problem')}=...): this option does not apply to a graph. Leave out this "
-            "option."
-        )
+        option = "time" if time is not None else min(in_time, default="problem")
+        raise ValueError(f"compare({option}=...): this option does not apply to a graph. Leave out {option}.")
     if isinstance(train, data.SparseTable):
         if is_whole:
             rows = {"row": np.arange(len(train.y)), "y": train.y}

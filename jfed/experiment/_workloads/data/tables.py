@@ -130,10 +130,14 @@ def of_parties(source: Any, test: Any, options: Values, kept: "Rules | None", *,
 
     own = with_columns({name: x for name, x in options.items() if name != "task"})
     id, (source, test) = own.pop("id"), _splits(source, test)
-    if not isinstance(source, dict) or "label" not in own:
+    if not isinstance(source, dict):
         raise ValueError(
-            f"compare(id={id!r}): `id` joins the tables of several parties, so it needs a file for each party and a "
-            "label column. Give a folder or a dict of these files as the data, and label=COLUMN."
+            f"compare(id={id!r}): `id` joins the tables of several parties, but the data are not a file for each "
+            "party. Give a folder or a dict of these files as the data, or leave out id."
+        )
+    if "label" not in own:
+        raise ValueError(
+            f"compare(id={id!r}): the parties' tables need a column to predict. Name that column, as in label=COLUMN."
         )
     of_files = {name: own.pop(name) for name in own.keys() & {*of_reader("second table"), "leave_out"}}
     of_files |= {name: own[name] for name in own.keys() & {"label", "missing"}} | {"id": id}

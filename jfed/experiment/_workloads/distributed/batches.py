@@ -324,6 +324,12 @@ def _check_values(values: Values, devices: int) -> None:
     unused = [] if "work" in takes or (is_declared and "optimizer" in takes) else list(_OF_OPTIMIZER)
     for option in unused + ["accumulate"] * (not is_declared):
         if values.get(option) is not None and option not in takes:
+            if option == "accumulate":
+                raise ValueError(
+                    f"compare(accumulate=...): {name} would ignore this option, since compare accumulates gradients "
+                    "only for declared strategies. Add an argument `accumulate` to the function, or decorate it with "
+                    "@declare.strategy(NAME)."
+                )
             raise ValueError(
                 f"compare({option}=...): {name} makes its own optimizer, so it would ignore this option. Add an "
                 f"argument `{option}` to the function, or add an argument `optimizer` and decorate the function with "

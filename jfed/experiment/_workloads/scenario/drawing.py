@@ -48,12 +48,13 @@ def clients(scenario: Scenario, key: jax.Array, population: Population, test: Tr
     test = _divided(scenario, keys[_DOMAINS], test) if has_own_tests else test
     if scenario.held_out:
         rows = joined(*map(rows_of, whole))
-        unseen = _some(rows._replace(clients=None), np.isin(rows.owner, scenario.held_out), "hold_out")
+        unseen = _some(rows._replace(clients=None), np.isin(rows.owner, scenario.held_out), "the clients in hold_out")
         return population, unseen, {} if test is None else {"seen": test}
     if scenario.leaving and has_own_tests:
         rows = rows_of(test)
         leaves = np.isin(rows.owner, scenario.leaving)
-        return population, _some(rows, ~leaves, "forget"), {"forgotten": _some(rows, leaves, "forget")}
+        remaining = _some(rows, ~leaves, "the clients that are not in `forget`")
+        return population, remaining, {"forgotten": _some(rows, leaves, "the clients in `forget`")}
     return population, test, {}
 
 
@@ -122,11 +123,12 @@ def tests(scenario: Scenario, key: jax.Array, part: Tree, *, is_beside: bool = F
     if scenario.columns == "tasks":
         rows = _in_tasks(scenario, key, part)
         stage = rows.examples["stage"]
-        return Tests(rows.part(), [_some(rows, stage == i, name) for i, name in enumerate(scenario.tasks)], {})
+        return Tests(rows.part(), [_some(rows, stage == i, repr(name)) for i, name in enumerate(scenario.tasks)], {})
     if scenario.columns == "domains" and isinstance(part, Population):
         rows = rows_of(part)
         domain = rows.owner // scenario.per_domain
-        return Tests(part, [_some(rows, domain == i, name) for i, name in enumerate(scenario.domains)], {})
+        sets = [_some(rows, domain == i, f"client {name!r}") for i, name in enumerate(scenario.domains)]
+        return Tests(part, sets, {})
     if is_beside and own_sets:
         return Tests(part, [], {})
     named = [_changed(key, one.each, part) if isinstance(one, Changes) else one for one in scenario.sets.values()]
@@ -165,7 +167,7 @@ def _changed(key: jax.Array, changes: Sequence, part: Tree, ids: Sequence[int] |
 def _some(rows: Rows, chosen: np.ndarray, name: str) -> Tree:
     if not chosen.any():
         raise ValueError(
-            f"compare: no test example is left for {name}. Give a test set that includes such examples, or hold out a "
+            f"compare: there is no test example for {name}. Give a test set that includes such examples, or hold out a "
             "larger share, as in test=0.3."
         )
     return rows.at(chosen).part()

@@ -61,6 +61,11 @@ def scenario(
     )
     if "forget" in given:
         leaving = ids_of("forget", given["forget"], without_stages.clients, leaves_some=True)
+        if rounds < 3 and "stage_rounds" not in given:
+            raise ValueError(
+                f"compare(rounds={rounds}): `forget` divides a run into 3 stages, and each needs a round. Give "
+                "rounds=3 or more."
+            )
         fifth = max(rounds // 5, 1)
         lengths = _lengths(given.get("stage_rounds", [rounds - 2 * fifth, fifth, fifth]), 3, rounds)
         return without_stages._replace(stages=Stages(lengths, leaving=leaving))
@@ -118,10 +123,15 @@ def ids_of(option: str, given: Any, names: Sequence[str], *, leaves_some: bool =
                 f"{_validate.shown(list(names))}."
             )
     ids = tuple(dict.fromkeys(int(known.get(str(one), one)) for one in listed))
-    if not ids or (leaves_some and len(ids) == len(names)):
+    if not ids:
         raise ValueError(
-            f"compare({option}={_validate.shown(given)}): this selects {len(ids)} of {len(names)} clients. Select at "
-            "least one client, and for hold_out or forget leave at least one client to train."
+            f"compare({option}={_validate.shown(given)}): this selects no client. Select at least one, or leave out "
+            f"{option}."
+        )
+    if leaves_some and len(ids) == len(names):
+        raise ValueError(
+            f"compare({option}={_validate.shown(given)}): this selects {len(ids)} of {len(names)} clients, so none is "
+            "left to train. Select fewer clients, as with the share 0.2."
         )
     return ids
 
@@ -135,7 +145,8 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
             return Change(lambda key, examples: function(key, examples, *unnamed, **named))
         if isinstance(one, str):
             needs_classes = "num_classes" in _by_name.takes(registry.found("shift", one).function)
-            return registry.made("shift", one, {"num_classes": _classes(option, examples)} if needs_classes else {})
+            known = {"num_classes": _classes(option, examples, one)} if needs_classes else {}
+            return registry.made("shift", one, known)
         if not isinstance(one, Change) and (not callable(one) or one in registry.functions("shift").values()):
             raise ValueError(
                 f"compare({option}={_validate.shown(one)}): this value is not a transformation of examples. Give a "
@@ -148,11 +159,14 @@ def _changes(option: str, value: Any, examples: Tree) -> Changes:
     return Changes(tuple(change_of(part) for part in parts if str(part).lower() != "none"))
 
 
-def _classes(option: str, examples: Tree) -> int:
+def _classes(option: str, examples: Tree, change: str = "") -> int:
+    """The number of classes, which a change of this name needs, or else a split into tasks."""
     y = np.asarray(examples["y"] if isinstance(examples, Mapping) and "y" in examples else ())
     if y.ndim != 1 or y.dtype.kind not in "iu":
+        what, unfit = (repr(change), repr(change)) if change else ("splitting the classes into tasks", option)
         raise ValueError(
-            f"compare({option}=...): this value needs classification data. Give each example one integer label 'y'."
+            f"compare({option}=...): {what} needs one integer class label 'y' for each example, which these data do "
+            f"not have. Leave out {unfit}, or, if each example does have one class, give the classes as integers."
         )
     return int(y.max()) + 1
 
@@ -212,8 +226,8 @@ def classes_of_tasks(value: Any, examples: Tree, labels: Sequence[str]) -> tuple
         count = _classes("tasks", examples)
         if not _validate.is_whole(listed[0], 1) or listed[0] > count:
             raise ValueError(
-                f"compare(tasks={listed[0]}): the data have {count} classes, and each task needs at least one. Give a "
-                f"whole number of tasks from 1 to {count}."
+                f"compare(tasks={listed[0]}): the {count} classes of the data cannot be split into this number of "
+                f"tasks. Give a whole number from 1 to {count}."
             )
         classes = _even_tasks(np.asarray(examples["y"]), count, int(listed[0]))
     elif named := _labels_of_tasks(listed, labels):
@@ -227,10 +241,8 @@ def classes_of_tasks(value: Any, examples: Tree, labels: Sequence[str]) -> tuple
     elif listed:
         return ()
     if not classes or not all(map(len, classes)):
-        raise ValueError(
-            "compare(tasks=...): the list of tasks, or the class list of one task, is empty. Give each task its "
-            "classes, as in [[0, 1], [2, 3]]."
-        )
+        what = "one of the tasks has no classes" if classes else "the list of tasks is empty"
+        raise ValueError(f"compare(tasks=...): {what}. List the classes of each task, as in [[0, 1], [2, 3]].")
     if odd := [one for task in classes for one in task if not _validate.is_whole(one)]:
         raise ValueError(
             f"compare(tasks=...): {odd[0]} is not a class of the data. Give the classes as whole numbers from 0."
@@ -278,8 +290,8 @@ def _lengths(value: Any, count: int, rounds: int) -> tuple[int, ...]:
     lengths = _listed(value) * (count if len(_listed(value)) == 1 else 1)
     if len(lengths) != count or not all(_validate.is_whole(one, 1) for one in lengths):
         raise ValueError(
-            f"compare(stage_rounds={lengths}): each of the {count} stages needs a whole number of rounds of at least "
-            f"1. Give one such number for all stages, or a list of {count}."
+            f"compare(stage_rounds={_validate.shown(value)}): each of the {count} stages needs a whole number of "
+            f"rounds of at least 1. Give one such number for all stages, or a list of {count} such numbers."
         )
     if sum(lengths) != rounds:
         raise ValueError(

@@ -244,10 +244,12 @@ def _check_tests(clients: ScenarioClients, has_evaluate: bool) -> None:
     if not clients.have_tests and (not has_evaluate or scenario.given.keys() & {"tests", "tasks"}):
         raise ValueError(NO_TEST)
     if scenario.columns in ("clients", "domains") and not clients.have_own_tests:
-        fix = "Leave out hold_out" if scenario.held_out else "Give test=0.2"
+        why = "the clients have no test examples of their own. Give test=0.2 to hold out that share at each client"
+        if scenario.held_out:
+            why = "with hold_out, the held-out clients form one common test set. Leave out hold_out or tests"
         raise ValueError(
             f"compare(tests={scenario.columns!r}): a column for each client or domain needs test examples for each, "
-            f"but the clients have no test examples of their own. {fix}."
+            f"but {why}."
         )
     if scenario.columns == "clients" and has_evaluate:
         raise ValueError(

@@ -25,6 +25,7 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads import examples, objective
 from jfed.experiment._workloads.clients import BATCHES, Clients, examples_of, key_of, length
+from jfed.experiment._workloads.data import pretrained
 from jfed.experiment._workloads.distributed import batches, costs, local_steps, memory
 from jfed.experiment._workloads.evaluation import Evaluation, with_perplexity
 from jfed.experiment._workloads.request import Request
@@ -243,10 +244,15 @@ def workload(request: Request, *, merges_lora: bool = True) -> _Language:
     fields["refuses"] = dict(plain.refuses) | {
         "augment": "augmentation does not apply to a language model. Leave out augment."
     }
-    if text.tokenizer in ("", "characters"):
+    if text.tokenizer == "characters":
         fields["exposes"] = (
             "the vocabulary is built from the training data without noise. Give a tokenizer with a fixed vocabulary, "
             "such as tokenizer=bytes."
+        )
+    elif not text.tokenizer:
+        fields["exposes"] = (
+            "the size of the vocabulary is taken from the training data without noise. Give the name or the folder of "
+            "the tokenizer that made the file's tokens as `tokenizer`."
         )
     return _OnDevices(**fields) if has_devices else _AtClients(**fields)
 
@@ -262,6 +268,10 @@ def _checked_logits(plain: examples.Examples, text: Text) -> int:
         )
     if shape and shape[-1] <= text.largest:
         fix = "Let the model take an argument vocab_size, and return that many logits"
+        if pretrained.is_name(plain.blueprint.name):
+            fix = "Tokenise the text with the model's own tokenizer"
+        elif pretrained.is_untrained(plain.blueprint.name):
+            fix = f"Raise the size of the model's vocabulary to at least {text.largest + 1}"
         if not text.tokenizer:
             fix += ", or give the token_dtype with which the file was written"
         raise ValueError(
@@ -274,10 +284,15 @@ def _checked_logits(plain: examples.Examples, text: Text) -> int:
 def _streamed(request: Request, clients: Clients, windows: Windows) -> _Streamed:
     if asked := [name for name in (*names("scenario"), "partition") if request.values.get(name) is not None]:
         raise ValueError(f"compare({asked[0]}=...): this option {_IN_MEMORY_ONLY} Leave out {asked[0]}.")
-    if not isinstance(clients.validation, float) or isinstance(clients.test, float):
+    if not isinstance(clients.validation, float):
         raise ValueError(
-            f"compare: giving validation examples, or a test share for one method or setting, {_IN_MEMORY_ONLY} Give "
-            "validation as a share, and give test once for the whole comparison."
+            "compare(validation=...): this corpus is streamed, so validation must be a share of it. Give a share such "
+            "as 0.1, or leave out validation."
+        )
+    if isinstance(clients.test, float):
+        raise ValueError(
+            f"compare(test={clients.test}): a test share for a single method or setting {_IN_MEMORY_ONLY} Give test "
+            "once for the whole comparison."
         )
     held = min(int(clients.validation * len(windows)), length(examples_of(clients.test)))
     of_source = None if "validation" in request.options else request.data.text and request.data.text.validation
