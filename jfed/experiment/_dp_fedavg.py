@@ -113,8 +113,8 @@ def dp_fedavg(
     if delta is None and delta_of(num_clients) > _LARGE_DELTA:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"dp_fedavg: with the default formula, {num_clients} clients make delta {delta_of(num_clients):.2g}, which "
-            "is too large for a meaningful privacy guarantee",
+            f"dp_fedavg: the default delta, num_clients**-1.1, is {delta_of(num_clients):.2g} for {num_clients} "
+            "clients, which is too large for a meaningful privacy guarantee",
             "Give delta=1e-5, or use more clients",
         )
     sampler = _sampler(cohort, num_clients, work.steps)

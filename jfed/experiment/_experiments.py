@@ -113,9 +113,15 @@ def _overridden(document: Values, given: Values) -> Values:
     experiments: Values = {}
     for name, own in document[KEY].items():
         if not _paper.NAME.fullmatch(str(name)) or str(name).lower() in (_folder.CODE, *map(str.lower, experiments)):
+            if not _paper.NAME.fullmatch(str(name)):
+                fault = "is not valid (use up to 60 letters, digits, _ and -, and begin with a letter or digit)"
+            elif str(name).lower() == _folder.CODE:
+                fault = "is reserved for the saved copy of your code"
+            else:
+                fault = "differs from the name of another experiment only by case"
             raise ValueError(
-                f"compare({KEY}): each experiment gets a folder of its name, but {name!r} is not a valid folder name "
-                "or is already in use. Rename the experiment, for example to table_1, without spaces."
+                f"compare({KEY}): each experiment gets a folder of its name, but {name!r} {fault}. Rename the "
+                f"experiment, for example to table_{len(experiments) + 1}."
             )
         if not isinstance(own, Mapping | None):
             raise ValueError(
@@ -256,8 +262,8 @@ def _checked_folder(document: Values, resumes: bool) -> Path:
             else "choose another --out"
         )
         raise ValueError(
-            f"compare({folder}): this folder contains {min(others)} but no experiments of a config file, so jfed will "
-            f"not write to it. To run the experiments, {cure}."
+            f"compare({folder}): this folder is not empty (it contains {min(others)}), and it is not the output of a "
+            f"config file with `experiments`. To run the experiments, {cure}."
         )
     return folder
 

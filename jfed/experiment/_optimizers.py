@@ -99,12 +99,12 @@ def cosine(progress: jax.Array, final: float = 0.0) -> jax.Array:
 
 def wsd(progress: jax.Array, final: float = 0.0, cooldown: float = 0.2) -> jax.Array:
     """Warm-up, stable, decay: the rate falls along a line only in the last share `cooldown` of the steps."""
-    _validate.positive("compare(lr_schedule)", "cooldown", cooldown, "0.2 is usual")
+    _validate.positive("lr_schedule", "cooldown", cooldown, "0.2 is usual")
     return linear(jnp.maximum(1 - (1 - progress) / _checked("cooldown", cooldown), 0), final)
 
 
 def _checked(name: str, share: float) -> float:
-    _validate.within("compare(lr_schedule)", name, share, 0.0, 1.0, "it is a share, so give 0.1 for 10 %")
+    _validate.within("lr_schedule", name, share, 0.0, 1.0, "it is a share, so give 0.1 for 10 %")
     return share
 
 

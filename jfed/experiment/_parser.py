@@ -32,10 +32,13 @@ def aliases_and_help(options: Any, participants: str | None) -> tuple[dict[str, 
     if participants is None:
         return {}, docstring
     if participants not in options.__dataclass_fields__ or "num_clients" in options.__dataclass_fields__:
+        if "num_clients" in options.__dataclass_fields__:
+            fault = "already have a field num_clients. Leave `participants` out"
+        else:
+            fault = "have no field of this name. Give the name of an existing field"
         raise ValueError(
-            f"cli(participants={participants!r}): `participants` must name a field of the script's options, and these "
-            "must have no field num_clients, because --num-clients becomes its alias. Name an existing field, or leave "
-            "`participants` out."
+            f"cli(participants={participants!r}): --num-clients is to be an alias of this option, but the script's "
+            f"options {fault}."
         )
     line = f"--num-clients is another name for --{participants.replace('_', '-')}."
     return {"num_clients": participants}, f"{docstring or ''}\n{line}"

@@ -93,16 +93,22 @@ def _folder_of_model(folder: Path, method: str | None, setting: str | None, seed
     if (plans or method is not None or setting is not None) and len(chosen) != 1:
         options = [f"--method {plan.method!r}" + f" --setting {plan.setting!r}" * bool(plan.setting) for plan in plans]
         fix = f"Choose among {_validate.shown(options)}" if plans else "Leave out --method and --setting"
-        raise ValueError(
-            f"{where}: exactly one trained model must be selected, but --method and --setting match {len(chosen)} of "
-            f"its {len(plans)} methods and settings. {fix}."
-        )
+        if not plans:
+            fault = "this folder is not that of a whole comparison, so it has no methods or settings to choose from"
+        elif chosen:
+            fault = f"this folder has {len(chosen)} runs that differ in method or setting, and `predict` needs one"
+        else:
+            fault = "no run in this folder has the method and setting that you give"
+        raise ValueError(f"{where}: {fault}. {fix}.")
     held = seed_folder(chosen[0].folder if chosen else folder, seed)
     if not (held / kept.FILE).exists():
-        raise ValueError(
-            f"{where}: it has kept no model of seed {seed}. Check that this is the --out folder of a comparison that "
-            "ran this seed, and resume that comparison with --keep-models."
-        )
+        if not chosen:
+            fix = "Give the --out folder of a comparison that ran with --keep-models"
+        elif seed not in range(chosen[0].seeds):
+            fix = f"Give a --seed from 0 to {chosen[0].seeds - 1}"
+        else:
+            fix = "Resume the comparison with --keep-models"
+        raise ValueError(f"{where}: it has kept no model of seed {seed}. {fix}.")
     return held
 
 

@@ -198,9 +198,9 @@ def mesh(
         microbatches = math.gcd(share // accumulate, 4 * pipe if pipe else 1)
     if accumulate > 1 and share % (microbatches * accumulate):
         raise ValueError(
-            f"compare(accumulate={accumulate}): accumulate times {microbatches} microbatches must divide the {share} "
-            "examples that each device gets of a batch. Give a batch_size for which it does, or lower `accumulate` or "
-            "`microbatches`."
+            f"compare(accumulate={accumulate}): each device gets {share} examples of a batch, which cannot be split "
+            f"evenly into {accumulate} accumulation steps of {microbatches} microbatches. Give a batch_size that is a "
+            f"multiple of {accumulate * microbatches * sizes['data']}, or lower `accumulate` or `microbatches`."
         )
     if gather_once is None:
         gather_once = fsdp and (sizes.get("pipe", 1) > 1 or _is_bound_by_latency(model))

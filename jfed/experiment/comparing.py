@@ -421,7 +421,7 @@ def _check_storage(folder: Path | None, job: Any, goal: Goal) -> None:
         in_folder(goal.client_state, folder)
         if job is not None:
             cure = (
-                "jobs need file locks, so give a shared file system as `out`, or leave out `job` and start all "
-                "processes as tasks of one cluster job"
+                "runs that are split with `job` or `seed` need file locks, so give a shared file system as `out`, or "
+                "leave out these options"
             )
-            _files.require_disk(folder, f"compare(job={job})", cure)
+            _files.require_disk(folder, "compare(out=...)", cure)

@@ -54,8 +54,9 @@ def _serve(grid: Any, context: Any) -> None:
 def _site(context: Any) -> Site:
     options = {name.replace("-", "_"): x for name, x in context.node_config.items() if name in _OF_SITE}
     if not options.keys() >= {"config", "name"}:
+        missing = " and ".join(f"`{name}`" for name in ("config", "name") if name not in options)
         raise ValueError(
-            "flower: this SuperNode's node config lacks `config` (the file of the study) or `name` (the name of the "
-            'site). Give --node-config \'config="FILE" name="NAME"\'.'
+            f"flower: this SuperNode's node config lacks {missing}. Give the file of the study and the name of the "
+            'site, as in --node-config \'config="FILE" name="NAME"\'.'
         )
     return command.site_of(shares_scores=not options.pop("private_scores", False), **options)

@@ -198,9 +198,10 @@ def load_model(
     cell = plans[method, setting].folder
     path, stored = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
     if not path.exists() or stored is None or stored.blueprint is None:
-        cure = (
-            "check that the comparison ran this seed, and resume the comparison with keep_models=True or --keep-models"
-        )
+        seeds = plans[method, setting].seeds
+        cure = "resume the comparison with keep_models=True or --keep-models"
+        if seed not in range(seeds):
+            cure = f"give a seed that the comparison ran, from 0 to {seeds - 1}"
         raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept. To get one, {cure}.")
     blueprint = read_blueprint(path.parent) or _released.blueprint(stored, plans[method, setting].facts)
     loaded = _Loaded(*_loaded(path.parent, blueprint, model, client, f"load_model({method!r}, client={client})"))

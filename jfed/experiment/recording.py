@@ -461,8 +461,9 @@ def _named_lost_process(run: report.Run) -> Iterator[None]:
             raise
         done = checkpoint.latest(run.checkpoints)
         raise ConnectionError(
-            f"record({run.folder}): another process of this run is gone, as process {_processes.index()} has noticed "
-            f"({str(error).splitlines()[0]}). Start all processes again with --resume, from round {done or 0}."
+            f"record({run.folder}): process {_processes.index()} has lost contact with another process of this run "
+            f"({str(error).splitlines()[0]}). Start all processes again with --resume or resume=True, and the run will "
+            f"continue from round {done or 0}."
         ) from error
 
 

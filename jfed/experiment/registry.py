@@ -217,7 +217,8 @@ def found(kind: str, text: str) -> Found:
     if unnamed and any(name for name, _ in pairs[: len(unnamed)]):
         messages.warn(
             messages.DoubtfulComparison,
-            f"compare: a value without a name in {text!r} goes to the first argument, not to the last one named",
+            f"compare: in {text!r}, the value without a name is passed as the first argument, and is not a further "
+            "value of the argument before it",
             _ONE_VALUE,
         )
     return Found(function, unnamed, named)
@@ -502,9 +503,10 @@ def _sides(given: str, unnamed: list, named: Values, peers: int) -> Values:
         columns = sides.get("columns", peers // max(rows, 1))
         if rows * columns == peers:
             return {"rows": rows, "columns": columns}
+    example = f"{given.partition(':')[0]}:{square},{peers // square}"
     raise ValueError(
-        f"compare(topology={given!r}): rows times columns must equal the number of clients, which is {peers}. For "
-        f"example, write {given.partition(':')[0]}:{square},{peers // square}."
+        f"compare(topology={given!r}): it takes only rows and columns, two whole numbers whose product must be the "
+        f"number of clients, which is {peers}. For example, write {example}."
     )
 
 
@@ -530,10 +532,7 @@ def _known_name(kind: str, name: str, text: str) -> str:
         )
     if kind == "model" and not name.endswith(".py"):
         hint = _by_name.hint(name, texts | dict(aliases))
-        hint += (
-            " For a language model of Hugging Face, include the owner, so that it is named as in openai-community/gpt2."
-            * hint.endswith(".")
-        )
+        hint += " For a Hugging Face model, include its owner, as in openai-community/gpt2." * hint.endswith(".")
         raise ValueError(f"compare: there is no model {text!r}; {hint}")
     if kind == "data" and not name.endswith(".py"):
         hint = _by_name.hint(name, texts | dict(aliases))
@@ -552,13 +551,11 @@ def _function(kind: str, name: str) -> Callable:
 
 def _with_names(given: Any, unnamed: list, names: list[str], named: Values) -> Values:
     if len(unnamed) > len(names):
-        cure = (
-            "Write each value as name=value" if names else "Write each value as name=value, or leave these values out"
-        )
-        raise ValueError(
-            f"compare: {given!r} has {len(unnamed)} values without a name, but at most {len(names)} can be given that "
-            f"way. {cure}."
-        )
+        if names:
+            fault = f"has {len(unnamed)} values without a name, but takes only {', '.join(names)} that way"
+        else:
+            fault = "has a value without a name, but takes values only by name"
+        raise ValueError(f"compare: {given!r} {fault}. Write each value as name=value, or leave it out.")
     if twice := named.keys() & names[: len(unnamed)]:
         raise ValueError(f"compare: {given!r} has two values for {min(twice)}. {_ONE_VALUE}")
     return dict(zip(names, unnamed, strict=False)) | named

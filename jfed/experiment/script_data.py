@@ -53,9 +53,11 @@ class ClassificationData:
     def require_images(self) -> None:
         """Raises a `ValueError` unless the inputs are images."""
         if not self.has_images:
+            x = self.train["x"]
             raise ValueError(
-                f"--data {self.name}: this experiment needs grey or colour images with values in [0, 1], and the "
-                f"inputs have the shape {self.train['x'].shape[1:]}. Give a folder of images, or fashion_small."
+                f"--data {self.name}: this experiment needs grey or colour images with values in [0, 1], but the "
+                f"inputs have the shape {x.shape[1:]} and values from {x.min()!s} to {x.max()!s}. Give a folder of "
+                "images, or fashion_small."
             )
 
     def model(self, name: str, *, outputs: int | None = None) -> models.Model:
@@ -117,7 +119,10 @@ class DataOptions(Options):
         columns = {name: column for name, column in self.named("label", "client").items() if column is not None}
         for name in columns:
             if self.data is None or name not in reading.reader_options(self.data):
-                raise ValueError(f"--{name}: it names a column of a table. Give a table as --data, or leave it out.")
+                raise ValueError(
+                    f"--{name}: this option names a column of a table, but --data is not a table. Give a table as "
+                    f"--data, or leave --{name} out."
+                )
         return columns
 
     def population(self, dataset: ClassificationData, *, num_clients: int, partition: str, seed: int = 0) -> Population:
@@ -158,7 +163,10 @@ class DataOptions(Options):
         """Raises a `ValueError` if `option` has a value, and the command line gives an option that it replaces."""
         for name in replaced:
             if getattr(self, option) is not None and self.is_on_command_line(name):
-                raise ValueError(f"--{name.replace('_', '-')}: it has no use with --{option}. Leave one of them out.")
+                raise ValueError(
+                    f"--{name.replace('_', '-')}: this option has no effect when --{option} is given. Leave out one of "
+                    "the two options."
+                )
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -188,11 +196,17 @@ class PartyOptions(DataOptions):
         """
         columns = self._columns()
         if self.client is not None:
-            raise ValueError("--client: the parties of this experiment hold columns, not rows. Use --parties instead.")
+            raise ValueError(
+                "--client: this experiment splits a table among parties by columns, not among clients by rows. Leave "
+                "--client out, and name the columns of each party with --parties."
+            )
         if self.data is not None:
             train, test = self._by_party(self.data, columns)
         elif self.parties:
-            raise ValueError("--parties: it divides the columns of a table. Give that table as --data.")
+            raise ValueError(
+                "--parties: this option divides the columns of a table, but no table is given. Give that table as "
+                "--data."
+            )
         else:
             train, test, _ = data.adult()
         networks = {}
@@ -208,8 +222,9 @@ class PartyOptions(DataOptions):
         features = parties.features_of(list(self.parties), whole, dataset.train["x"].shape[1:])
         if len(features) != 2 or dataset.num_classes != 2:
             raise ValueError(
-                f"--data {source}: this experiment needs two parties and two classes, but there are {len(features)} "
-                f"and {dataset.num_classes}. Use `jfed compare --methods vertical`, which takes any number."
+                f"--data {source}: this experiment needs two parties and two classes, but the number of parties is "
+                f"{len(features)} and that of classes {dataset.num_classes}. Use `jfed compare --methods vertical`, "
+                "which accepts any number."
             )
         if taken := [name for name in features if name in _RESERVED]:
             raise ValueError(f"--parties: this experiment uses the name {taken[0]!r} itself. Rename that party.")

@@ -197,8 +197,9 @@ def sweep(
 
     # The CPU devices of a process share its memory.
     budget = memory or _machine.free_memory() / (devices if jax.default_backend() == "cpu" else 1)
+    per_device = -(-len(settings) // devices)
     with _interrupts.in_one_line():
-        each = _largest_chunk(lambda each: _bytes(program, each * devices), -(-len(settings) // devices), budget)
+        each = _largest_chunk(lambda each: _bytes(program, each * devices), per_device, budget, is_given=bool(memory))
         size = each * devices
         (curves, spent), params = _run_chunks(program(size), size, table, inputs, len(settings), progress)
     curves = {name: np.cumsum(x, 2, float) for name, x in spent.items()} | curves
@@ -305,7 +306,19 @@ def _bytes(program: Callable, size: int) -> float:
     return needed.temp_size_in_bytes + needed.output_size_in_bytes
 
 
-def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float) -> int:
+def _too_large(needed: float, budget: float, *, is_given: bool) -> str:
+    """The message for a single setting that exceeds the user's `memory`, or else the free memory of the device."""
+    fix = "Train fewer clients at once by giving the method client_map=clients.lanes(1)"
+    if math.isinf(needed):
+        return f"sweep: one setting alone needs more memory than the device has. {fix}, or use a smaller model."
+    fault = f"one setting alone needs {report.human_bytes(needed)} of memory"
+    limit = report.human_bytes(budget)
+    if is_given:
+        return f"sweep(memory={budget:.0f}): {fault}, but this limit is {limit}. {fix}, or raise `memory`."
+    return f"sweep: {fault}, but the device has only {limit} free. {fix}, or use a smaller model."
+
+
+def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float, *, is_given: bool = False) -> int:
     """Finds the largest size of equal chunks of `count` settings that fits into memory, in few trials.
 
     Bytes grow nearly linearly with the number of settings, so a line through the last trial and a single
@@ -316,10 +329,7 @@ def _largest_chunk(bytes_of: Callable[[int], float], count: int, budget: float) 
         return count
     one = bytes_of(1)
     if one > budget:
-        raise ValueError(
-            f"sweep(memory={budget:.0f}): one setting alone needs {report.human_bytes(one)}, which exceeds this limit "
-            "in bytes. Raise `memory`, or train fewer clients at once by giving the method client_map=clients.lanes(1)."
-        )
+        raise ValueError(_too_large(one, budget, is_given=is_given))
     while needed > budget:
         each = (needed - one) / (size - 1)
         fitting = size // 2 if math.isinf(each) else min(size - 1, 1 + int((budget - one) / each))

@@ -126,8 +126,8 @@ def open_run(
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
             rewind(run, sys.maxsize)  # so that the next row starts on a line of its own
     except OSError as error:
-        cure = "choose another --out, or change the folder's permissions."
-        raise ValueError(f"open_run({folder}): this folder cannot be written ({error.strerror}); {cure}") from error
+        cure = "choose another folder, or change this one's permissions."
+        raise ValueError(f"{folder}: this folder cannot be written ({error.strerror}); {cure}") from error
     return run
 
 
@@ -138,8 +138,8 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
     others = {name for name in found if name != "config.json.tmp" and not name.startswith(".")}
     if others:
         raise ValueError(
-            f"open_run({folder}): this folder holds {min(others)} but no run, and a new run needs an empty folder. "
-            "Choose another --out."
+            f"{folder}: this folder holds {min(others)} but no run, and a new run needs an empty folder. "
+            "Choose another folder (--out on the command line)."
         )
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"config": config, "environment": _environment(), "format": _formats.RUN}
@@ -324,24 +324,24 @@ def _check_same_run(folder: Path, config: dict[str, Any], resume: bool) -> None:
     """Raises a `ValueError` unless the run in `folder` may be resumed with `config`."""
     if not resume:
         raise ValueError(
-            f"open_run({folder}): this folder holds a run already; continue it with --resume or choose another --out. "
-            "In a notebook, pass resume=True, or another folder."
+            f"{folder}: this folder holds a run already. Continue it with resume=True (--resume on the "
+            "command line), or choose another folder for a new run."
         )
     _formats.check_file(folder / "config.json", _formats.RUN)
     try:
         held = _flat(_files.read_json(folder / "config.json")["config"])
     except _files.MISFIT as error:
         raise ValueError(
-            f"open_run({folder}): config.json is damaged, so the run cannot be resumed. Restore the file from a "
-            "backup, or choose another --out."
+            f"{folder}: config.json is damaged, so the run cannot be resumed. Restore the file from a "
+            "backup, or start a new run in another folder."
         ) from error
     given = _flat(config)
     names = [name for name in {**held, **given} if held.get(name, "absent") != given.get(name, "absent")]
     if names:
         changes = ", ".join(f"{n} was {held.get(n, 'absent')!r}, is {given.get(n, 'absent')!r}" for n in names)
         raise ValueError(
-            f"open_run({folder}): the run in this folder began with another config ({changes}). Use the original "
-            "options to resume it, or choose another --out."
+            f"{folder}: the run in this folder began with another config ({changes}). Use the original "
+            "options to resume it, or start a new run in another folder."
         )
 
 

@@ -180,10 +180,14 @@ class Comparison:
                 f"comparison[{method!r}, {setting!r}]: this method was left out of this setting, so it has no results "
                 "there. Choose another method or setting."
             )
-        raise ValueError(
-            f"comparison[{method!r}, {setting!r}]: the comparison has no such method or setting. Choose a method of "
-            f"{methods} and a setting of {settings}."
-        )
+        if method not in methods:
+            fault = f"the comparison has no such method. Choose a method of {methods}"
+        elif settings == [""]:
+            fault = "the comparison has no settings. Give the method alone"
+        else:
+            fault = "the comparison has no such setting" if setting else "the comparison has several settings"
+            fault += f". Choose a setting of {settings}"
+        raise ValueError(f"comparison[{method!r}, {setting!r}]: {fault}.")
 
     def grid(self, method: str, setting: str = "") -> Grid:
         """The curves of all settings of a method's `grid`."""
@@ -485,9 +489,10 @@ class Comparison:
         curves = {cell.method: self._from_start(cell, x, metric) for cell in cells}
         curves = {method: (per_x * at.mean(0), per_y * values) for method, (at, values) in curves.items()}
         if any(len(at) != values.shape[1] for at, values in curves.values()):
+            name = x if any(len(at) < values.shape[1] for at, values in curves.values()) else metric
             raise ValueError(
-                f"figure(metric={metric!r}, x={x!r}): {metric} or {x} was recorded only at the end of a run, so there "
-                "is no curve to draw. Show it with table(columns=[...]), or record a curve with compare(evaluate=...)."
+                f"figure(metric={metric!r}, x={x!r}): {name} was recorded only at the end of a run, so there is no "
+                "curve to draw. Show it with table(columns=[...]), or record a curve with compare(evaluate=...)."
             )
         notes = {c.method: _tables.in_seeds("diverged", self.diverged(*key_of(c))) for c in cells}
         target = cells[0].target

@@ -68,8 +68,8 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     if doubts and not accept:
         messages.warn(
             messages.RunChanged,
-            f"compare: the stored runs of {cell.label} precede a change ({', '.join(doubts)}), so old and new results "
-            "may differ",
+            f"compare: something has changed since the stored runs of {cell.label} were trained ({', '.join(doubts)}), "
+            "so old and new results may differ",
             f"To continue these runs, give --accept-changes or accept_changes=True. To train the method anew, {ANEW}",
         )
     return changes + doubts if accept else []

@@ -69,10 +69,8 @@ def read(path: str | os.PathLike, is_option: Callable[[Values, str], bool] = lam
     documents = [document for document in documents if document is not None]
     if not documents or not all(isinstance(document, Mapping) for document in documents):
         example = "rounds = 100" if is_toml else "rounds: 100"
-        raise ValueError(
-            f"--config {path}: the file is empty or is not a mapping of options. Write the options by name, such as "
-            f"{example}."
-        )
+        fault = "is not a mapping from option names to values" if documents else "is empty"
+        raise ValueError(f"--config {path}: the file {fault}. Write the options by name, such as {example}.")
     found = [{str(name).lstrip("-").replace("-", "_"): x for name, x in one.items()} for one in documents]
     if list(map(len, found)) != list(map(len, documents)):
         raise ValueError(

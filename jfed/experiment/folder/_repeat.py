@@ -282,9 +282,10 @@ def _typed(option: Option, value: Any) -> Any:
 def _text(name: str, value: Any) -> str:
     if value is None or isinstance(value, Mapping | list):
         shown = "null" if value is None else _validate.shown(value)
+        kind = "null" if value is None else "a list" if isinstance(value, list) else "a mapping"
         raise ValueError(
-            f"compare({name}: {shown}): this option needs a string, but the config file's value is read as null, a "
-            "list or a mapping. Write the value in quotation marks."
+            f"compare({name}: {shown}): this option needs a string, but its value in the config file is read as "
+            f"{kind}. Write the value in quotation marks."
         )
     return str(value)
 
@@ -299,6 +300,7 @@ def _single(name: str, value: Any) -> Any:
             if name == "seeds"
             else "this option is the same for all runs, so it cannot be a list"
         )
+        reason = reason if value else "this option has no value"
         raise ValueError(f"compare(--{name.replace('_', '-')} {words}): {reason}. Give one value.")
     return value[0]
 

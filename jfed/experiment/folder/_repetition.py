@@ -45,9 +45,9 @@ def code_of(origin: Path, place: str | None, *, resumes: bool, named: Set[str]) 
         return
     if changed:
         messages.note(
-            f"Your {_some(changed)} has changed since the original run, so jfed runs the saved copy in {kept.folder}. "
-            "To run your current code, give your own config file as --config or, for a single comparison, name your "
-            "Python file after --methods or --model."
+            f"Your code has changed since the original run ({_some(changed)}), so jfed runs the saved copy in "
+            f"{kept.folder}. To run your current code, give your own config file as --config or, for a single "
+            "comparison, name your Python file after --methods or --model."
         )
     else:
         messages.note(f"jfed runs the saved copy of your code in {kept.folder}")

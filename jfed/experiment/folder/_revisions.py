@@ -126,28 +126,63 @@ INHERITED = "declare.method"
 """Marks the runs whose results follow what their method inherits; `_released/_wrappers` continues the others."""
 
 REVISIONS = (
-    Revision(f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin", 2, "ranks float64 in float64", _in_float64),
+    Revision(
+        f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin",
+        2,
+        "ranks float64 values without rounding them to float32",
+        _in_float64,
+    ),
     Revision(
         _of_algorithms("retrain centralised"),
         2,
-        "begins its runs with a model that is standardised without the clients to forget",
+        "standardises with statistics that leave out the clients to forget",
         _forgets_with_moments,
     ),
-    Revision(_of_algorithms("ccvr heterofl fedrolex"), 2, "counts the bytes of its statistics", _sends_after_training),
-    Revision(_of_algorithms("local_only centralised"), 3, "trains without a downlink", _has_downlink),
-    Revision(f"{_of_algorithms(_SEVERAL_GRADIENTS)} local.sam", 2, "counts all its gradients", _counts_work),
     Revision(
-        _of_algorithms("adiana scaffnew"), 2, "counts all its gradients", lambda _, used: "systems.clocked" in used
+        _of_algorithms("ccvr heterofl fedrolex"),
+        2,
+        "counts the bytes of the statistics that clients send after training",
+        _sends_after_training,
     ),
-    Revision("algorithms.build", 2, "lets no penalty on the parameters move running statistics", _has_statistics),
-    Revision("poisoning.label_flip", 2, "keeps labels that count from 1 among these", _flips_from_one),
-    Revision("compress.low_precision", 2, "is summed in 16 bits by an all-reduce, with fewer bytes", _sums_casts),
-    Revision("algorithms.fedrep", 2, "leaves the momentum of the part that rests as it is", _moves_resting_moments),
+    Revision(_of_algorithms("local_only centralised"), 3, "ignores downlink compression", _has_downlink),
+    Revision(
+        f"{_of_algorithms(_SEVERAL_GRADIENTS)} local.sam",
+        2,
+        "counts all its gradient evaluations in its costs",
+        _counts_work,
+    ),
+    Revision(
+        _of_algorithms("adiana scaffnew"),
+        2,
+        "counts all its gradient evaluations in its costs",
+        lambda _, used: "systems.clocked" in used,
+    ),
+    Revision(
+        "algorithms.build",
+        2,
+        "keeps penalties such as weight decay from changing BatchNorm's running statistics",
+        _has_statistics,
+    ),
+    Revision("poisoning.label_flip", 2, "never flips a label to 0 if the labels start at 1", _flips_from_one),
+    Revision(
+        "compress.low_precision", 2, "is summed in 16 bits by an all-reduce, which sends fewer bytes", _sums_casts
+    ),
+    Revision(
+        "algorithms.fedrep",
+        2,
+        "keeps the momentum of the head or the body fixed while the other one trains",
+        _moves_resting_moments,
+    ),
     Revision(_OF_ALL, 2, "counts the local steps of a strategy of your own", _takes_steps_at_once),
-    Revision(_OF_ALL, 3, "tests held-out clients without the personal models of others", _has_newcomers),
+    Revision(_OF_ALL, 3, "tests held-out clients without using the personal models of other clients", _has_newcomers),
     Revision(_OF_ALL, 4, "leaves frozen arrays out of a compressed downlink", _leaves_out_frozen),
     Revision(_OF_ALL, 5, "trains, times and tests a wrapped method as that method", lambda cell, _: not cell.inherits),
-    Revision(_OF_ALL, 6, "gives a method no example that its run holds out", lambda cell, _: cell.differs_by_run),
+    Revision(
+        _OF_ALL,
+        6,
+        "never gives a method the examples that its run holds out for validation or testing",
+        lambda cell, _: cell.differs_by_run,
+    ),
 )
 
 

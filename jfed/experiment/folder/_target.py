@@ -45,10 +45,13 @@ def target(options: Values, job: Any, *, retrains: bool) -> Target:
             "the folder of that comparison as `out`."
         )
     if job is not None and out.folder is None:
+        name = "seed" if options.get("job") is None else "job"
+        all_runs = (
+            "leave out `job` to train all runs" if name == "job" else "give `seeds`, the number of seeds, instead"
+        )
         raise ValueError(
-            f"compare(job={job}): a job trains only some runs of a comparison, so all jobs need a shared folder. Give "
-            "that folder as `out`. To train all runs in this call instead, leave out `job` and `seed`, and give the "
-            "number of `seeds`."
+            f"compare({name}={options.get(name)}): with `{name}`, this call trains only some runs of a comparison, so "
+            f"it needs a folder that it shares with the other calls. Give that folder as `out`, or {all_runs}."
         )
     resumes = bool(out.resumes or options["resume"] or retrains or job is not None)
     return out._replace(resumes=resumes, job=job, reuses=(*out.reuses, *_reused(options.get("reuse"))))

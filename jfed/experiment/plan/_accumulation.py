@@ -27,11 +27,18 @@ def in_own_terms(design: Design) -> Design:
     lists = [level.get(kind, {}) for level in design.levels for kind in ("tune", "grid")]
     is_elsewhere = any(level.keys() & {NAME, "batch_size", "accumulate"} for level in (*others, *lists))
     if is_elsewhere or size is None or shared.get("accumulate") is not None:
-        raise ValueError(
-            f"compare({NAME}=...): it multiplies one batch_size, which all methods must share, and it cannot be "
-            "combined with `accumulate`. Give one shared batch_size, or instead give the whole batch as batch_size and "
-            "the number of microbatches as accumulate."
-        )
+        if is_elsewhere:
+            fault = (
+                "this option works only if it and batch_size are the same for all runs, and no run sets `accumulate`. "
+                "Instead, give the whole batch as batch_size and the number of microbatches as `accumulate`"
+            )
+        elif shared.get("accumulate") is not None:
+            fault = "`accumulate` also sets the number of microbatches in a step. Give only one of the two options"
+        else:
+            fault = (
+                "this option multiplies batch_size, which you have not given. Give the microbatch size as batch_size"
+            )
+        raise ValueError(f"compare({NAME}=...): {fault}.")
     _validate.at_least_one(
         "compare",
         NAME,

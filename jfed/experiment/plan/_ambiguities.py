@@ -48,10 +48,10 @@ def _check_server(cell: Cell) -> None:
         if name in _by_name.takes(cell.method) and name in {**cell.values, **cell.tune, **cell.grid}:
             messages.warn(
                 messages.DoubtfulComparison,
-                f"compare: {cell.label} gets the clients' {name} in its argument of that name, in place of the "
-                "argument's own default",
-                f"In declare.method, give at_server=({name!r},) if the argument belongs to the server, or at_server=() "
-                "if it belongs to the clients",
+                f"compare: {cell.label} has an argument `{name}`, and jfed passes it the clients' {name}, which "
+                "replaces that argument's default",
+                f"Decorate the method with declare.method, and give it at_server=({name!r},) if the argument belongs "
+                "to the server, or at_server=() if it belongs to the clients",
             )
 
 

@@ -363,10 +363,13 @@ def _check_fair(cell: Cell, shared: Values) -> None:
         return
     for_all = {name for name in names(for_all=True) if shared.get(name) is not None} - cell.workload.optional
     if left_out := for_all - cell.tunable - getattr(cell.method, "keywords", {}).keys():
+        name = min(left_out)
+        fix = "Give it only to the methods that accept it, or leave it out"
+        if _by_name.is_users(cell.method):
+            fix += ". To accept it, your own method can pass **options on to algorithms.federated"
         raise ValueError(
-            f"compare({min(left_out)}=...): {cell.label} does not take it, and others would, so the comparison would "
-            "be unfair. Give this option to single methods only, or leave it out. A method of your own can pass "
-            "**options on to algorithms.federated."
+            f"compare({name}=...): this option is meant for all methods, so that the comparison is fair, but "
+            f"{cell.label} does not accept it. {fix}."
         )
 
 

@@ -86,10 +86,13 @@ def _labelled(methods: Any) -> list[tuple[str, Values, Any]]:
         ]
     labels = [label for label, _, _ in named]
     if not named or len(set(labels)) < len(labels):
-        raise ValueError(
-            f"compare(methods={labels}): there must be at least one method, and each needs its own label. Give a dict "
-            f"from labels to methods, as in {{'small': 'fedprox:mu=0.01', 'large': 'fedprox:mu=1'}}."
-        )
+        fault = "no method is given. Name at least one, as in methods=['fedavg']"
+        if named:
+            fault = (
+                "two methods have the same label, but each needs its own label. Give a dict from labels to methods, as "
+                "in {'small': 'fedprox:mu=0.01', 'large': 'fedprox:mu=1'}"
+            )
+        raise ValueError(f"compare(methods={labels}): {fault}.")
     return named
 
 

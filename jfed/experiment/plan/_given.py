@@ -95,10 +95,15 @@ def check(cell: "Cell") -> None:
         return
     holds_out = (cell.tune or cell.clients.validate) and isinstance(cell.clients.validation, float)
     if holds_out or not cell.clients.are_fixed:
+        if holds_out:
+            fault = "holds out some of them at random for validation. Give separate examples as `validation`"
+        else:
+            fault = (
+                "draws the clients' examples anew for each seed. Give the Population of the run that the batches come "
+                "from, and give separate examples as `test`"
+            )
         raise ValueError(
-            "compare(batches=...): the batches index each client's examples, but this comparison splits the examples "
-            "at random. Give the clients of that run from which the batches come, and give examples in place of a "
-            "share for `test` and `validation`."
+            f"compare(batches=...): the batches index each client's examples, but this comparison {fault}."
         )
     if not has_cohorts and ("sampler" in cell.given or cell.values["cohort"] not in (None, len(sizes))):
         raise ValueError(

@@ -24,8 +24,8 @@ def of(cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | No
     if any(cell.workload.stages for cell in cells):
         if options.get("result", "last") != "last" or options["last"] != 1:
             raise ValueError(
-                "compare: a run with `tasks` or `forget` trains in stages, and the result of stages is always that of "
-                "their end. Leave out `result` and `last`."
+                "compare: a run with `tasks` or `forget` always reports its result after the last stage, so you cannot "
+                "choose other rounds. Leave out `result` and `last`."
             )
         protocol = None
     if workload.clients.are_streams and (options.get("result", "last") != "last" or options["last"] != 1):
@@ -50,8 +50,8 @@ def kind_of_result(result: Any, last: float, protocol: protocols.Protocol | None
         return protocol.result if protocol is not None and last == 1 else "last"
     if result not in ("last", "best", "validation"):
         raise ValueError(
-            f"compare(result={result!r}): this option says which round gives a run's result. You can choose last or "
-            "best (the best round on test data), or validation (the best round on validation data)."
+            f"compare(result={result!r}): this option says which round gives a run's result. It must be 'last', 'best' "
+            "(the best round on test data) or 'validation' (the best round on validation data)."
         )
     if result != "last" and last != 1:
         raise ValueError(

@@ -149,10 +149,12 @@ def _optimizer(given: Any, supplied: Values) -> list[optax.GradientTransformatio
     is_coupled = function in (_optimizers.sgd, _optimizers.adam)
     optional = {"hidden", "stacked_vectors", *["weight_decay"] * is_coupled}
     if unused := supplied.keys() - optional - _by_name.takes(function):
+        name = "learning_rate" if "learning_rate" in unused else min(unused)
+        example = "such as lambda learning_rate: optax.adam(learning_rate)"
+        ending = example if name == "learning_rate" else f"or leave {name} out"
         raise ValueError(
-            f"compare(optimizer=...): this optimizer would ignore {min(unused)}, because it has no argument of that "
-            f"name. Give a function that takes {min(unused)} and returns the optimizer, or leave that option out if it "
-            "is optional."
+            f"compare(optimizer=...): this optimizer would ignore {name}, because it has no argument of that name. "
+            f"Give a function that takes {name} and returns the optimizer, {ending}."
         )
     decays = is_coupled and "weight_decay" in supplied
     return [regularisers.decay_weights(supplied["weight_decay"]), made] if decays else [made]

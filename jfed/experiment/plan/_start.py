@@ -72,7 +72,7 @@ def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> W
             raise ValueError(f"compare(start_from={source}): this folder has no model of seed {seed}. {cure}.")
         raise ValueError(
             f"compare(start_from={source}): it has kept no model to start from. Resume the comparison that wrote this "
-            "folder with --keep-models."
+            "folder with --keep-models or keep_models=True."
         )
 
     blueprint = kept.read_blueprint(file_of(0).parent)
@@ -112,9 +112,9 @@ def _check_encoding(of_model: encoding.Encoding, of_data: encoding.Encoding, *, 
     if found := encoding.difference(of_model, of_data):
         if not resumes:
             raise ValueError(
-                f"compare(start_from): the saved model and the data are encoded differently ({found}). Give the data "
-                "as a file path, so that jfed reads them as the model expects, and use only one start_from model in "
-                "each setting."
+                f"compare(start_from): the saved model and the data are encoded differently ({found}). If you read the "
+                "data yourself, give their file path instead, so that jfed reads them as the model expects. If several "
+                "start_from models share the data, give each its own setting."
             )
         what = (
             "compare(start_from): these resumed runs keep the encoding of the data that they began with, which does "
@@ -246,6 +246,7 @@ def _check_shapes(arrays: Mapping[str, _unread.Unread], wanted: Mapping[str, Any
         kept_shape, own = (str(list(one[path].shape)) if path in one else "missing" for one in (arrays, wanted))
         if kept_shape != own:
             raise ValueError(
-                f"compare(start_from): its parameter {path} is {kept_shape} in the saved weights, but {own} in this "
-                "comparison's model. Give the model with which it was trained."
+                "compare(start_from): the saved weights do not fit this comparison's model, since the parameter "
+                f"{path} is {kept_shape} in the weights, but {own} in the model. Give the model that these weights "
+                "were trained with."
             )

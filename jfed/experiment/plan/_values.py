@@ -74,6 +74,10 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
         )
     if (is_number or name in _NUMBERS) and isinstance(value, str | bool | tuple | list):
         cure = "Write decimals with a point, and on the command line separate several values with spaces"
+        if isinstance(value, bool):
+            cure = "Give a number in place of True or False; on the command line, write it after the option"
+        elif not isinstance(value, str):
+            cure += ". In Python, list several values in `tune` or `settings`"
         raise ValueError(f"compare({name}={_validate.shown(value)}): it must be a number. {cure}.")
     if name == "cohort" and isinstance(value, float) and not value.is_integer():
         raise ValueError(

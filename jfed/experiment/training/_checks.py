@@ -276,10 +276,13 @@ def _check_values(cell: Cell, metric: str, last: float) -> None:
                 "comparison."
             )
     if cell.stop and (cell.grid or cell.target is None or last != 1):
-        raise ValueError(
-            "compare(stop=True): runs can stop early only with a target, with last=1 and with no grid. Give a `target` "
-            "and leave out `last` and `grid`, or leave out `stop`."
-        )
+        if cell.target is None:
+            fault = "a run stops early when it reaches a target, but no target is given. Give `target`"
+        elif cell.grid:
+            fault = "the runs of a grid end together, so none of them can stop early. Use `tune` instead of `grid`"
+        else:
+            fault = "a run that stops at its target has no final evaluations to average. Give last=1"
+        raise ValueError(f"compare(stop=True): {fault}, or leave out `stop`.")
 
 
 def _check_patience(cell: Cell) -> None:
@@ -299,8 +302,8 @@ def _check_patience(cell: Cell) -> None:
     if cell.patience >= math.ceil(cell.rounds / cell.every):
         messages.note(
             f"patience={cell.patience} counts evaluations, of which {cell.label} has only "
-            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Lower the patience, or give --every 1 to "
-            "evaluate after each round."
+            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Lower the patience, or give every=1 "
+            "(--every 1) to evaluate after each round."
         )
 
 
@@ -339,8 +342,8 @@ def _check_validated(cell: Cell, parts: Made, metric: str, evaluated: list[str])
         is_missing = metric not in _run(cell, parts, *cell.clients.for_tuning()).metrics
     if is_missing:
         raise ValueError(
-            f"compare(metric={metric!r}): this metric exists only for a test set, so validation data cannot choose by "
-            f"it. Give metric={plain!r}."
+            f"compare(metric={metric!r}): this metric exists only for a test set, so it cannot be used to choose "
+            f"hyperparameters or the best round on validation data. Give metric={plain!r}."
         )
 
 

@@ -107,6 +107,6 @@ class Divergence:
         dropped = np.asarray(moment.metrics["dropped"]).ravel()
         first = moment.round - len(dropped) + 1 + int(np.argmax(dropped > 0)) if dropped.any() else moment.round
         return (
-            f"this began {'by' if at_server else 'in'} round {first}, and --debug or run.debug finds the function that "
-            "causes it"
+            f"NaN or infinity first appeared {'by' if at_server else 'in'} round {first}, and --debug or run.debug "
+            "finds the function that causes it"
         )

@@ -65,8 +65,8 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
     tuning = _files.read_json(run.folder / "tuning.json")
     if tuning["order"] != order:
         raise ValueError(
-            f"compare: {cell.label} has changed (it was tuned for the {tuning['order']} of {goal.metric}, not the "
-            f"{order}). Give order={tuning['order']} to resume it. To tune it anew, {_changes.ANEW}."
+            f"compare: {cell.label} has changed (it was tuned with order={tuning['order']} for {goal.metric}, but this "
+            f"call has order={order}). Give order={tuning['order']} to resume it. To tune it anew, {_changes.ANEW}."
         )
     return _as_given(_files.read_json(run.folder / "tuned.json"), cell.tune), tuning["rounds"]
 
@@ -206,8 +206,8 @@ def _best(
         ends = ending(grid.curves[goal.metric], goal.last).mean(1)
         if np.sum(ends < untrained) > np.sum(ends > untrained):
             raise ValueError(
-                f"compare(metric={goal.metric!r}): training lowers it, and jfed does not know whether lower or higher "
-                "values of this metric are better. If lower is better, give order=min, and otherwise order=max."
+                f"compare(metric={goal.metric!r}): this metric falls during training, and jfed does not know whether "
+                "lower or higher values are better. If lower is better, give order=min, and otherwise order=max."
             )
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
     if cell.workload.solved is None or goal.order is not min:

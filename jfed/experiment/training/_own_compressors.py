@@ -51,7 +51,7 @@ def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
         return
     if not isinstance(result, tuple | list) or len(result) != 2:
         raise ValueError(
-            f"{where}: its update returns no pair. Make the compressor's `update` return (message, state), as optax "
+            f"{where}: the compressor's `update` does not return a pair. Make it return (message, state), as optax "
             "transforms do."
         )
     message, _ = result

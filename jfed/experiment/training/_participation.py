@@ -15,8 +15,8 @@ def never_counted(run: report.Run, cell: Cell) -> dict[str, float]:
     devices = cell.clients.number
     if counted < devices / 2:
         messages.note(
-            f"Most devices never count towards the model: {cell.title} received updates of {counted:,} of {devices:,} "
-            "devices. Train more rounds to reach devices that are available at other hours, or give a later deadline "
-            "to include slow ones."
+            f"Most devices never count towards the model: {cell.title} received updates from only {counted:,} of "
+            f"{devices:,} devices. Train more rounds to reach devices that are available at other hours, or give a "
+            "later deadline to include slow ones."
         )
     return {"never_counted": 1 - counted / devices}

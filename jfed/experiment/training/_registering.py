@@ -61,8 +61,8 @@ def shared(whole: report.Run) -> report.Run:
     """A folder that the first process has opened, as one in which every process writes its own runs."""
     if not all(_processes.by_each("folders", lambda: _files.appears(whole.folder))):
         raise ValueError(
-            f"{whole.folder}: not all processes can see this folder. Give an --out on a shared file system or in a "
-            "bucket."
+            f"{whole.folder}: not all processes can see this folder. Choose an output folder (`out` or --out) on a "
+            "shared file system or in a bucket."
         )
     return dataclasses.replace(whole, writer=True) if _processes.count() > 1 else whole
 
@@ -271,7 +271,7 @@ def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
         if stored is None or "test" not in stored.config or not rivals:
             continue
         if key_of(plan) not in named and all(stored.config["test"] != one.config.get("test") for one in rivals):
-            cure = "give both the same data and test set, or use a separate `out` folder for each call"
+            cure = "give both calls the same data and test set, or use a separate `out` folder for each call"
         elif isinstance(stored.config["test"], float) and not stored.same_test and any(one.same_test for one in rivals):
             cure = (
                 "with tuning or FLTrust all seeds share one test split, whereas that method has one for each seed. "

@@ -78,9 +78,10 @@ class Spending:
             messages.warn(
                 messages.NoPrivacyGuarantee,
                 "record: the method takes more DP-SGD steps than the noise was calibrated for, so by round "
-                f"{moment.round} it has exceeded the budget of {accounts.epsilon:g}, and only the larger value in the "
-                "column epsilon is valid",
-                "Set `local_steps` to the most steps that a client takes, and let the method only lower `cohort.steps`",
+                f"{moment.round} it has exceeded the budget of epsilon={accounts.epsilon:g}, and only the larger value "
+                "in the column epsilon is valid",
+                "Set `local_steps` to the largest number of steps that a client takes, and do not let your method "
+                "raise `cohort.steps`",
             )
         return spent
 

@@ -308,8 +308,8 @@ def _train_seed(
     _processes.by_first("checkpoints", lambda: _prune(run, keeps_last))
     if goal.keep_models is None and not (keeps_last or keeps_weights or seed):
         messages.note(
-            "The trained models are not kept, since the training state of a run exceeds 64 MB. Give --keep-models to "
-            "keep them."
+            "The trained models are not kept, since the training state of a run exceeds 64 MB. Give --keep-models or "
+            "keep_models=True to keep them."
         )
     if "secret" in cell.probes:
         secret.forget(run)
@@ -338,7 +338,8 @@ def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
     """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
     if _lacks_chosen_model(run, cell, goal):
         messages.note(
-            f"{title} starts again from round 0, because the model of its best round was not saved and is to be kept."
+            f"{title} starts again from round 0 to recover the model of its best round, which was not saved the first "
+            "time."
         )
         (run.folder / "summary.json").unlink(missing_ok=True)
         _files.remove_folder(run.checkpoints)
