@@ -41,14 +41,14 @@ def check(
     >>> check(population({"y": np.array([0, 1, 2])}, [1, 2]), num_classes=2)  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
-    ValueError: check_labels(num_classes=2): label 2 at row 2 is outside [0, 2); ...
+    ValueError: check(num_classes=2): label 2 at row 2 is outside [0, 2); ...
     """
     leaves = arrays("check", population.examples)
     sizes("check", population.size, allow_empty)
     owned_rows("check", population)
     check_finite("check", leaves)
     if num_classes is not None:
-        check_labels(leaf_named(f"check(label={label!r})", population.examples, label), num_classes)
+        check_labels_of("check", leaf_named("check", population.examples, label, "label"), num_classes)
 
 
 def check_labels(y: Any, num_classes: int) -> None:
@@ -57,37 +57,51 @@ def check_labels(y: Any, num_classes: int) -> None:
     The rule is that of the losses: -100 marks a missing label. Where each position of a sequence has a label, -1 marks
     padding; elsewhere it is refused, since it may be a class.
     """
-    check_labels_of("check_labels", y, num_classes)
+    check_labels_of("check_labels", y, num_classes, for_regression="skip this check")
 
 
-def check_labels_of(where: str, y: Any, num_classes: int, number: np.ndarray | None = None) -> None:
+def check_labels_of(
+    where: str,
+    y: Any,
+    num_classes: int,
+    number: np.ndarray | None = None,
+    *,
+    for_regression: str = "leave out num_classes",
+) -> None:
     """Checks labels like `check_labels`; errors name `where`, and the rows by `number` [E] if it is given."""
     y = on_host(y)
     _validate.at_least_one(where, "num_classes", num_classes, "count the model's logits, one for each class")
     if not y.ndim or not np.issubdtype(y.dtype, np.integer):
         cure = "y.argmax(-1) if they are one-hot rows, or " if y.ndim > 1 and y.shape[-1] == num_classes else ""
         raise ValueError(
-            f"{where}(labels={y.dtype}{list(y.shape)}): labels must be integers [E, ...], one row for each of E "
-            f"examples. Use {cure}y.astype('int32') if they are class numbers. For regression targets, leave out "
-            "num_classes."
+            f"{where}: the labels are {y.dtype}{list(y.shape)}, but labels must be integers, with one row for each "
+            f"example. Use {cure}y.astype('int32') if they are class numbers. For regression targets, {for_regression}."
         )
     wrong = ~_labels.unlabelled(y) & ((y < 0) | (y >= num_classes))
     _labels.refuse(f"{where}(num_classes={num_classes})", y, wrong, num_classes, number)
 
 
-def leaf_named(where: str, examples: Tree, name: str) -> Any:
-    """Returns the leaf `name` of a dict of examples, or raises an error that lists its leaves."""
-    if isinstance(examples, dict) and name in examples:
-        _linked.check_changeable(where, examples[name])
+def leaf_named(where: str, examples: Tree, name: str, argument: str = "") -> Any:
+    """Returns the leaf `name` of a dict of examples; `argument` is that by which the user can name another."""
+    if not isinstance(examples, dict):
+        raise ValueError(
+            f"{where}: the examples are of type {type(examples).__name__}, not a dict. Give them as a dict of arrays "
+            f"that has the key {name!r}."
+        )
+    leaf = leaf_at(where, examples, name, argument)
+    _linked.check_changeable(f"{where}({argument}={name!r})" if argument else where, leaf)
+    return leaf
+
+
+def leaf_at(where: str, examples: Any, name: str, argument: str = "") -> Any:
+    """Returns `examples[name]` of any mapping or frame, or raises an error that lists its keys."""
+    if not hasattr(examples, "keys") or name in examples:
         return examples[name]
-    found = (
-        f"have the keys {list(examples)}"
-        if isinstance(examples, dict)
-        else f"are a {type(examples).__name__}, not a dict"
-    )
+    found = f"the examples have no key {name!r}, only {list(examples)}"
+    if argument:
+        raise ValueError(f"{where}({argument}={name!r}): {found}. Pass the right key as {argument}=.")
     raise ValueError(
-        f"{where}: no leaf {name!r} among the examples was found; they {found}. Give the examples as a dict "
-        f"with the key {name!r}, or correct the name."
+        f"{where}: {found}. Store the {'labels or targets' if name == 'y' else 'inputs'} under the key {name!r}."
     )
 
 
@@ -111,7 +125,8 @@ def numpy_generator(where: str, key: jax.Array) -> np.random.Generator:
     typed = isinstance(key, jax.Array) and jax.dtypes.issubdtype(key.dtype, jax.dtypes.prng_key)
     if not typed or key.ndim or not _validate.is_concrete(key):
         raise ValueError(
-            f"{where}(key={key!r}): key must be a single new-style key outside jit; make it with jax.random.key(0)."
+            f"{where}(key={key!r}): key must be a single new-style key that is not traced. Make it with "
+            f"jax.random.key(0), and call {where} outside jit."
         )
     with jax.ensure_compile_time_eval():
         return np.random.default_rng(np.asarray(jax.random.key_data(key)).ravel())
@@ -120,7 +135,7 @@ def numpy_generator(where: str, key: jax.Array) -> np.random.Generator:
 def arrays(where: str, examples: Tree, number: np.ndarray | None = None) -> list[tuple[str, np.ndarray]]:
     """Lists the name and host array of every leaf, in the machine's byte order; `number` as in `check_labels_of`."""
     return [
-        (name, native(unmasked(f"{where}(examples): leaf {name}", leaf, number)))
+        (name, native(unmasked(f"{_of_examples(where)}: leaf {name}", leaf, number)))
         for name, leaf in stored(where, examples)
     ]
 
@@ -130,11 +145,11 @@ def stored(where: str, examples: Tree) -> list[tuple[str, np.ndarray]]:
     out = []
     for path, leaf in jax.tree_util.tree_leaves_with_path(examples):
         name = jax.tree_util.keystr(path) or "examples"
-        array = as_array(f"{where}(examples): leaf {name}", leaf) if _validate.is_concrete(leaf) else leaf
+        array = as_array(f"{_of_examples(where)}: leaf {name}", leaf) if _validate.is_concrete(leaf) else leaf
         if array.dtype.kind in "OSTUMm":
             raise ValueError(
-                f"{where}(examples): leaf {name} holds {array.dtype}, not numbers; encode it as integers first. For "
-                "ids or text labels, use data.partition.natural."
+                f"{_of_examples(where)}: leaf {name} holds {array.dtype}, not numbers; encode it as integers first. "
+                "For ids or text labels, use data.partition.natural."
             )
         out.append((name, array))
     return out
@@ -144,14 +159,14 @@ def rows_of(where: str, leaves: list[tuple[str, np.ndarray]]) -> int:
     """Returns the number of rows, which all leaves must share."""
     if not leaves or any(leaf.ndim == 0 for _, leaf in leaves):
         raise ValueError(
-            f"{where}(examples): examples must be a tree of arrays with one row for each example, such as "
+            f"{_of_examples(where)}: examples must be a tree of arrays with one row for each example, such as "
             f"{{'x': x, 'y': y}}. Stack single examples into arrays first, with np.stack."
         )
     first, rows = leaves[0][0], leaves[0][1].shape[0]
     for name, leaf in leaves:
         if leaf.shape[0] != rows:
             raise ValueError(
-                f"{where}(examples): the leaves differ in their number of rows ({first} has {rows}, {name} has "
+                f"{_of_examples(where)}: the leaves differ in their number of rows ({first} has {rows}, {name} has "
                 f"{leaf.shape[0]}). Give every array one row for each example, and stack examples that are in a list "
                 "with np.stack."
             )
@@ -185,9 +200,12 @@ def rows_like(where: str, tree: Tree, row: Tree, size: int | None = None) -> lis
     size = rows_of(where, leaves) if size is None else size
     for (name, leaf), one in zip(leaves, jax.tree.leaves(row), strict=True):
         if leaf.shape != (size, *one.shape) or leaf.dtype != one.dtype:
+            cure = "Use one shape and dtype for the rows of all clients"
+            if leaf.shape[:1] != (size,):
+                cure = f"Load {size} rows in every array of this client, or correct its entry in the source's `size`"
             raise ValueError(
                 f"{where}: leaf {name} is {leaf.dtype}{list(leaf.shape)}, expected {one.dtype}{[size, *one.shape]}. "
-                f"Give this client {size} rows in every leaf, and use one shape and dtype for the rows of all clients."
+                f"{cure}."
             )
     return [leaf for _, leaf in leaves]
 
@@ -229,6 +247,11 @@ def check_finite(where: str, leaves: list[tuple[str, np.ndarray]], number: np.nd
             )
 
 
+def _of_examples(where: str) -> str:
+    """The opening of an error about examples; `where` is a function, or already names one of its clients."""
+    return f"{where}(examples)" if where.isidentifier() else where
+
+
 def _number(row: Any, number: np.ndarray | None) -> int:
     return int(row if number is None else number[row])
 
@@ -240,7 +263,11 @@ def as_jax(where: str, name: str, leaf: np.ndarray) -> jax.Array:
     if out.dtype == leaf.dtype or not leaf.size:
         return out
     if jnp.issubdtype(out.dtype, jnp.inexact):
-        check_finite(where, [(f"{name} as {out.dtype}", np.asarray(out))])
+        if not np.isfinite(np.asarray(out)).all():
+            raise ValueError(
+                f"{where}(examples): leaf {name} has values that are too large for {out.dtype}, to which JAX converts "
+                "them. Scale the values down, or call jax.config.update('jax_enable_x64', True)."
+            )
     elif leaf.min() < jnp.iinfo(out.dtype).min or leaf.max() > jnp.iinfo(out.dtype).max:
         raise ValueError(
             f"{where}(examples): leaf {name} has {leaf.dtype} values beyond {out.dtype}, which JAX would corrupt. "

@@ -130,10 +130,13 @@ def _text(where: str, array: np.ndarray) -> np.ndarray:
     """Converts strings [E, ...] to their bytes, uint8 [E, ..., longest]."""
     words = array.ravel().tolist()
     if others := {type(word).__name__ for word in words if not isinstance(word, str | bytes)}:
-        text = next((f" such as {word!r:.40}" for word in words if isinstance(word, str | bytes)), "")
+        types, text = " and ".join(sorted(others)), next((x for x in words if isinstance(x, str | bytes)), None)
+        found = f"mixes {types} with text such as {text!r:.40}"
+        if text is None:
+            found = f"has values of type {types}, which do not fit in an array of numbers"
         raise ValueError(
-            f"{where}: this feature mixes {' and '.join(sorted(others))} with text{text} or other shapes. Give all its "
-            "values the same type and shape, or leave the feature out."
+            f"{where}: this feature {found}. Correct the data so that it has only text, or only numbers that fit in 32 "
+            "bits."
         )
     # JSON may hold lone surrogates, which have no UTF-8 form of their own.
     words = [word.encode("utf-8", "surrogatepass") if isinstance(word, str) else word for word in words]

@@ -35,8 +35,8 @@ def capped(rng: np.random.Generator, count: np.ndarray, num_clients: int, alpha:
             return owner
     messages.warn(
         messages.Notice,
-        f"dirichlet_capped(alpha={alpha}, min_size={min_size}): each of {draws} draws had a smaller client than "
-        "min_size allows, so rows are moved from the largest clients to the small ones",
+        f"dirichlet_capped(alpha={alpha}, min_size={min_size}): in each of {draws} draws some client had fewer than "
+        "min_size rows, so rows are moved from the largest clients to the small ones",
         "To avoid that, use a smaller min_size, fewer clients or a larger alpha",
     )
     return owner

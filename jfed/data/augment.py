@@ -235,8 +235,8 @@ def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:
     """The number of images, their height and their width."""
     if x.ndim not in (3, 4):
         raise ValueError(
-            f"{where}(x of shape {x.shape}): images are [B, H, W] or [B, H, W, channels] (batch, height, width), but x "
-            "has another number of axes. Reshape x, or use this augmentation only on images."
+            f"{where}(x of shape {x.shape}): this augmentation needs images of shape [batch, height, width] or [batch, "
+            "height, width, channels]. Reshape x into images, or leave out the augmentation."
         )
     if x.ndim == 4 and x.shape[1] in (1, 3) and x.shape[2] == x.shape[3] > 4:
         messages.warn(

@@ -63,10 +63,15 @@ def apply(key: jax.Array, change: Change, part: Tree, clients: Sequence[int] | N
         raise ValueError(
             f"apply(clients={_validate.shown(clients)}): clients must be client ids from 0 to {everyone[-1]}."
         )
-    if not isinstance(rows.examples, Mapping) or rows.examples.keys() & {"row", "place"}:
+    if not isinstance(rows.examples, Mapping):
         raise ValueError(
-            "changes.apply needs the examples as a dict without the keys 'row' and 'place', which it reserves. Give a "
-            "dict such as {'x': x, 'y': y}, and rename those keys."
+            f"changes.apply: the examples are of type {type(rows.examples).__name__}, not a dict. Give a dict such as "
+            f"{{'x': x, 'y': y}}."
+        )
+    if reserved := rows.examples.keys() & {"row", "place"}:
+        raise ValueError(
+            f"changes.apply: the examples have the key {min(reserved)!r}, which changes use internally. Rename this "
+            "key."
         )
     place = np.zeros(len(everyone))
     place[ids] = np.linspace(0, 1, len(ids))
@@ -223,9 +228,12 @@ def _of_images(where: str, function: Callable, amounts: Callable, channels: tupl
         x = leaf_named(where, examples, "x")
         _validate.one_input(where, x)
         if channels and math.prod(x.shape[3:]) not in channels:
+            images = (
+                "grey or colour images, with 1 or 3 channels" if 1 in channels else "colour images, with 3 channels"
+            )
             raise ValueError(
-                f"{where}(x of shape {x.shape}): it needs colour images of shape [examples, height, width, 3]. Give "
-                "RGB images with the channels last, or use another change, such as rotate or blur."
+                f"{where}(x of shape {x.shape}): it needs {images} in the last axis. Convert x to the shape [examples, "
+                "height, width, 3], or use another change, such as rotate or blur."
             )
         if channels and x.dtype != np.uint8 and not -1e-5 <= x.min() <= x.max() <= 1 + 1e-5:
             raise ValueError(
@@ -253,9 +261,14 @@ def _in_chunks(function: Callable, x: np.ndarray, amounts: np.ndarray) -> np.nda
 
 def _classes(where: str, examples: dict, num_classes: int) -> np.ndarray:
     y = leaf_named(where, examples, "y")
-    if y.ndim != 1 or y.dtype.kind not in "iu" or y.max() >= num_classes:
+    if y.ndim != 1 or y.dtype.kind not in "iu":
         raise ValueError(
-            f"{where}(y of {y.dtype}{list(y.shape)}): y must be a 1-D array of integer labels below "
-            f"num_classes={num_classes}. Give each example one class number, or raise num_classes."
+            f"{where}(y of {y.dtype}{list(y.shape)}): this change needs one integer class label for each example. "
+            "Convert y to such labels, or leave out the change if the task is not classification."
+        )
+    if y.max() >= num_classes:
+        raise ValueError(
+            f"{where}(num_classes={num_classes}): y has the label {y.max()}, but labels must be below num_classes. "
+            f"Raise num_classes to {int(y.max()) + 1}, or number the classes from 0."
         )
     return y

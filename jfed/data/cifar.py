@@ -51,8 +51,11 @@ def read_cifar_10(folder: Path) -> tuple[Split, Split]:
     """Reads CIFAR-10 from a folder that holds exactly its batches, as `read_cifar` does."""
     if others := sorted({path.name for path in folder.glob("data_batch_*")} - {*CIFAR_10_FILES}):
         other_version = Path(others[0]).suffix in (".bin", ".mat")
-        cure = "get the Python version of the set" if other_version else "move it out of the folder"
-        raise ValueError(f"{folder}: the folder holds {', '.join(others)}, which CIFAR-10 does not have; {cure}.")
+        cure = "Download the Python version" if other_version else "Move these files out of the folder"
+        raise ValueError(
+            f"{folder}: the folder contains {', '.join(others)}, which the Python version of CIFAR-10 does not have. "
+            f"{cure}."
+        )
     *train, test = _batches(folder, CIFAR_10_FILES, {"y": b"labels"})
     return {name: np.concatenate([part[name] for part in train]) for name in test}, test
 

@@ -76,7 +76,7 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
 
     def decode(files: Sequence[bytes], like: Any) -> np.ndarray:
         row, dtype = tuple(like.shape[1:]), np.dtype(like.dtype)
-        mode = _mode("decode(like", like.shape, format, "pass the examples' own shape as `like`")
+        mode = _mode("decode(like", like.shape, format, "pass the original examples as `like`")
         out = np.empty((len(files), *row), np.uint8)
         for i, file in enumerate(files):
             try:
@@ -90,8 +90,7 @@ def image_codec(format: Literal["png", "jpeg", "webp"], *, quality: int | None =
             if pixels.shape[:2] != row[:2] or (format != "webp" and found != mode):
                 raise ValueError(
                     f"decode(files): file {i} has {pixels.shape[0]} x {pixels.shape[1]} pixels in Pillow's mode "
-                    f"{found}, but `like` has {row[0]} x {row[1]} in mode {mode}. For `like`, pass the examples' own "
-                    "shape."
+                    f"{found}, but `like` has {row[0]} x {row[1]} in mode {mode}. Pass the original examples as `like`."
                 )
             out[i] = pixels.reshape(row)
         if dtype == np.uint8:
@@ -178,7 +177,7 @@ def upload_bytes(codec: Codec, population: Population, *, leaf: str = "x") -> np
     _checks.owned_rows("upload_bytes", population)  # raises if rows do not exist
     examples, others = population.examples, []
     if not jax.tree_util.treedef_is_leaf(jax.tree.structure(examples)):
-        examples = _checks.leaf_named(f"upload_bytes(leaf={leaf!r})", examples, leaf)
+        examples = _checks.leaf_named("upload_bytes", examples, leaf, "leaf")
         others = jax.tree.leaves({name: x for name, x in population.examples.items() if name != leaf})
     small = token_codec("zlib")
     examples, others = np.asarray(examples), [np.asarray(x) for x in others]

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 
 SECONDS_BETWEEN_LINES = 10.0  # between two lines of progress
 _BLOCK = 1 << 16
+_BY_HAND = "Try again later, or get the data set by hand; a call without download=True says where to put its files"
 
 Item = TypeVar("Item")
 
@@ -68,7 +69,7 @@ def _fetch(url: str, source: Source, target: Path) -> None:
         if source.checksum is not None and digest.hexdigest() != source.checksum:
             raise ValueError(
                 f"{url}: the {source.algorithm} of the download is {digest.hexdigest()}, not {source.checksum}, so "
-                f"nothing was kept. Try again later, or put an intact copy in {target.parent}."
+                f"nothing was kept. {_BY_HAND}."
             )
         partial.chmod(0o644)
         partial.replace(target)
@@ -92,9 +93,7 @@ def _blocks(url: str) -> Iterator[bytes]:
             if done < total:
                 raise ConnectionError(f"it ended after {done} of {total} bytes")
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
-        raise ConnectionError(
-            f"{url}: cannot be fetched ({error}). Try again later, or download the file by hand."
-        ) from error
+        raise ConnectionError(f"{url}: cannot be fetched ({error}). {_BY_HAND}.") from error
 
 
 def with_progress(items: Iterable[Item], count: int, what: str) -> Iterator[Item]:

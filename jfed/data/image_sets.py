@@ -187,7 +187,8 @@ def femnist(
 def _check_rows(found: tuple[int, int], rows: tuple[int, int]) -> None:
     if found != rows:
         raise ValueError(
-            f"it has {found[0]} and {found[1]} images, not the set's {rows[0]} and {rows[1]}, for training and testing"
+            f"it has {found[0]} training and {found[1]} test images, but the complete data set has {rows[0]} and "
+            f"{rows[1]}"
         )
 
 

@@ -215,7 +215,8 @@ def read_images(
         _sources.refuse(path, "PFLlib's files", **for_files, **parts._asdict(), **others)
         return _of_pfllib(path, side, channels)
     if is_loaded or _hugging_face.is_saved(path):
-        _sources.refuse(path, "a Hugging Face data set", **for_files)
+        where: Any = "read_images(source)" if is_loaded else path
+        _sources.refuse(where, "a Hugging Face data set", **for_files)
         splits = _hugging_face.splits(source if is_loaded else _hugging_face.opened(path))
         listing = _parquet.listing_of_loaded(path, splits, _columns(path, image, label, client), parts)
     elif files := _parquet_files(path):

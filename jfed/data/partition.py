@@ -311,21 +311,26 @@ def natural(ids: Iterable[Hashable], names: Sequence[Hashable] = ()) -> tuple[np
     return np.asarray(owner, np.int32)[again], names
 
 
-def _classes(where: str, labels: Any) -> np.ndarray:
+def _classes(
+    where: str, labels: Any, if_unlabelled: str = "Partition the unlabelled rows separately, with partition.iid"
+) -> np.ndarray:
     if isinstance(labels, dict):
         raise ValueError(f'{where}(labels=dict): it needs only the array of labels, so pass examples["y"].')
     labels = as_array(f"{where}(labels)", labels)
     if labels.ndim != 1 or not np.issubdtype(labels.dtype, np.integer):
-        cure = "use labels.argmax(1) of one-hot rows, or labels[:, 0] of a column" if labels.ndim == 2 else ""
+        cure = "Give each example one class"
+        if labels.ndim == 1:
+            cure = "Convert text or float classes with partition.natural, or bin regression targets with np.digitize"
+        elif labels.ndim == 2:
+            cure += ", with labels[:, 0] for a single column or labels.argmax(1) for one-hot rows"
         raise ValueError(
-            f"{where}(labels={labels.dtype}{list(labels.shape)}): labels must be integers of shape [E]; "
-            f"{cure or 'convert text or float labels to integers with partition.natural'}."
+            f"{where}(labels={labels.dtype}{list(labels.shape)}): labels must be a 1-D array of integers. {cure}."
         )
     labels = native(unmasked(f"{where}(labels)", labels))
     if (missing := labels == _labels.NO_LABEL).any():
         raise ValueError(
             f"{where}(labels): row {np.argmax(missing)} is unlabelled (its label is {_labels.NO_LABEL}), so it cannot "
-            "be assigned by class. Partition the unlabelled rows separately, with partition.iid."
+            f"be assigned by class. {if_unlabelled}."
         )
     return labels
 

@@ -111,16 +111,16 @@ def by_owner(
             )
         if num_clients > (2**31 - 1 if allow_empty else rows):
             raise ValueError(
-                f"by_owner(owner={num_clients - 1}): {rows} rows are too few for the {num_clients} clients that this "
-                "largest client id implies. Renumber the client ids from 0 with partition.natural."
+                f"by_owner(owner): the largest client id is {num_clients - 1}, which implies {num_clients} clients, "
+                f"but there are only {rows} rows. Renumber the client ids from 0 with partition.natural."
             )
     _validate.at_least_one("by_owner", "num_clients", num_clients, "leave it out to infer it from owner")
     bad = np.flatnonzero((owner < -1) | (owner >= num_clients))
     if bad.size:
+        cure = "Raise num_clients" if owner[bad[0]] > 0 else "Replace this owner with -1"
         raise ValueError(
             f"by_owner(owner={int(owner[bad[0]])} at row {int(bad[0])}): an owner must be a client id in [0, "
-            f"{num_clients}), or -1 to leave the row out. Raise num_clients, or renumber the ids with "
-            "partition.natural."
+            f"{num_clients}), or -1 to leave the row out. {cure}, or renumber the ids with partition.natural."
         )
     size = np.bincount(owner[owner >= 0], minlength=num_clients)
     order = np.argsort(owner, kind="stable")[rows - int(size.sum()) :]  # the -1s sort first
@@ -258,7 +258,7 @@ def few_of_each(key: jax.Array, examples: Any, *, each: int, label: str = "y") -
     _validate.at_least_one(
         "few_of_each", "each", each, "it is the number of examples to draw from each class, such as 10"
     )
-    y = np.asarray(examples[label])
+    y = np.asarray(_checks.leaf_at("few_of_each", examples, label, "label"))
     with jax.ensure_compile_time_eval():
         order = np.asarray(jax.random.permutation(key, len(y)))
     classes = np.unique(y[~_labels.unlabelled(y)])
@@ -296,7 +296,7 @@ def _build(
         )
     _checks.check_finite(where, leaves, number)
     if num_classes is not None:
-        y = _checks.leaf_named(f"{where}(label={label!r})", examples, label)
+        y = _checks.leaf_named(where, examples, label, "label")
         _checks.check_labels_of(where, y, num_classes, number)
     start = np.cumsum(size) - size
     on_device = jax.tree.structure(examples).unflatten(_checks.as_jax(where, name, leaf) for name, leaf in leaves)

@@ -127,10 +127,15 @@ def from_hugging_face(
     if client is None:
         return examples
     who = as_array(f"from_hugging_face: column {client!r}", arrays[client][:])
-    if who.ndim != 1 or who.dtype == object or _labels.gaps(who).any():
+    if who.ndim != 1:
         raise ValueError(
-            f"from_hugging_face(client={client!r}): some rows have no id in this column, or an id that is neither a "
-            "number nor text. Remove these rows with dataset.filter."
+            f"from_hugging_face(client={client!r}): this column has a list in each row, but a client id is one number "
+            "or text. Give another column as client=."
+        )
+    if who.dtype == object or _labels.gaps(who).any():
+        raise ValueError(
+            f"from_hugging_face(client={client!r}): some rows have no id (a number or a text) in this column. Remove "
+            "these rows with dataset.filter, or give another column as client=."
         )
     ids, owner = np.unique(who, return_inverse=True)
     return by_owner(examples, owner.astype(np.int32)), [str(name) for name in _labels.ids("from_hugging_face", ids)]

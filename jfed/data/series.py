@@ -105,9 +105,10 @@ def split_by_time(series: Tree, fraction: float, *, gap: int = 0) -> tuple[Tree,
     border = np.maximum(np.floor(fraction * size + 1e-9), 1)
     is_earlier, is_later = place < border - gap, place >= border
     if not is_earlier.any() or not is_later.any():
+        cure = "Give longer series" if is_earlier.any() else "Lower gap, or give longer series"
         raise ValueError(
-            f"split_by_time(gap={gap}): the longest series has only {size.max()} rows, so the earlier or the later "
-            "split would be empty. Give longer series, or a smaller gap."
+            f"split_by_time(fraction={fraction}, gap={gap}): the {'later' if is_earlier.any() else 'earlier'} split "
+            f"would be empty, since the longest series has only {size.max()} rows. {cure}."
         )
     return rows.at(is_earlier).part(), rows.at(is_later).part()
 
@@ -122,10 +123,15 @@ def in_stages(parts: Sequence[Tree]) -> Tree:
     >>> print(in_stages([{"y": np.array([5, 6])}, {"y": np.array([7])}])["stage"])
     [0 0 1]
     """
-    if len({isinstance(part, Population) for part in parts}) != 1:
+    are_populations = {isinstance(part, Population) for part in parts}
+    if not are_populations:
         raise ValueError(
-            "in_stages(parts): parts must be a non-empty list with one entry for each stage. Give either only "
-            "populations or only plain examples."
+            "in_stages(parts=[]): the list is empty. Give one population or set of examples for each stage."
+        )
+    if len(are_populations) > 1:
+        raise ValueError(
+            "in_stages(parts): some stages are populations, and others are plain examples. Give only populations, or "
+            "only plain examples."
         )
     each = [_parts.rows_of(part).with_leaves(stage=np.int32(stage)) for stage, part in enumerate(parts)]
     clients = max(rows.clients or 0 for rows in each)

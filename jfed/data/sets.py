@@ -194,10 +194,15 @@ def downscale(images: np.ndarray, side: int) -> np.ndarray:
     """
     _validate.at_least_one("downscale", "side", side, "it is the new image size in pixels, such as 14 for MNIST")
     count, height, width, channels = np.shape(images)
-    if height != width or height % side:
+    if height != width:
         raise ValueError(
-            f"downscale(side={side}): the images are {height} x {width} pixels, but downscale needs square images "
-            f"whose height is a multiple of side. Crop the images, or choose a side that divides {height}."
+            f"downscale(side={side}): the images are {height} x {width} pixels, but they must be square. Crop them "
+            "first."
+        )
+    if height % side:
+        raise ValueError(
+            f"downscale(side={side}): the images are {height} pixels wide, which is not a multiple of side. Choose a "
+            f"side that divides {height}."
         )
     return np.asarray(images).reshape(count, side, height // side, side, width // side, channels).mean((2, 4))
 
@@ -264,7 +269,7 @@ def _cifar_set(name: str, folder: str, download: bool) -> tuple[Split, Split]:
             return None
         if (rows := (len(raw[1]), len(raw[3]))) != _CIFAR_ROWS:
             raise ValueError(
-                f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000, for training and testing"
+                f"it has {rows[0]} training and {rows[1]} test images, but the complete data set has 50000 and 10000"
             )
         return _splits(raw)
 

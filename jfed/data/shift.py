@@ -39,7 +39,7 @@ def noise(key: jax.Array, population: Population, *, sigma: float, leaf: str = "
     """
     numpy_generator("noise", key)  # called only for its check of the key
     _validate.at_least_zero("noise", "sigma", sigma, "0.1 is usual for inputs in [0, 1]")
-    x = jnp.asarray(leaf_named(f"noise(leaf={leaf!r})", population.examples, leaf))
+    x = jnp.asarray(leaf_named("noise", population.examples, leaf, "leaf"))
     if not jnp.issubdtype(x.dtype, jnp.floating):
         raise ValueError(
             f"noise(leaf={leaf!r}): an array of {x.dtype} cannot hold noise; scale it to floats first, as in x / 255 "
@@ -62,7 +62,7 @@ def rotate(population: Population, *, leaf: str = "x") -> Population:
     [[2 4]
      [1 3]]
     """
-    x = np.asarray(leaf_named(f"rotate(leaf={leaf!r})", population.examples, leaf))
+    x = np.asarray(leaf_named("rotate", population.examples, leaf, "leaf"))
     if x.ndim not in (3, 4) or x.shape[1] != x.shape[2]:
         raise ValueError(
             f"rotate(leaf={leaf!r}): it needs square images of shape [examples, side, side], with or without a last "
@@ -94,9 +94,8 @@ def flip_labels(population: Population, clients: Any, *, num_classes: int, leaf:
             f"flip_labels(clients={clients!r}): these are not valid client ids. Name the clients by integers in [0, "
             f"{n})."
         )
-    where = f"flip_labels(leaf={leaf!r})"
-    y = np.asarray(leaf_named(where, population.examples, leaf))
-    check_labels_of(where, y, num_classes)
+    y = np.asarray(leaf_named("flip_labels", population.examples, leaf, "leaf"))
+    check_labels_of("flip_labels", y, num_classes, for_regression="use an attack that needs no classes")
     byzantine = np.isin(owner(population), ids).reshape((-1,) + (1,) * (y.ndim - 1))
     flipped = np.where(byzantine & (y >= 0), num_classes - 1 - y, y)
     return _replace(population, leaf, jnp.asarray(flipped.astype(y.dtype)))

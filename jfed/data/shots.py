@@ -10,7 +10,7 @@ import numpy as np
 
 from jfed import _validate
 from jfed.core import Population, Tree
-from jfed.data._checks import numpy_generator, owned_rows
+from jfed.data._checks import leaf_at, numpy_generator, owned_rows
 from jfed.data.partition import _classes
 from jfed.data.population import by_owner
 
@@ -95,9 +95,14 @@ def of_own_classes(key: jax.Array, population: Population, examples: Tree, *, sh
     _validate.at_least_one(
         "of_own_classes", "shots", shots, "it is the number of test examples per class, and FedProto uses 40"
     )
-    queues = _shuffled_by_class(numpy_generator("of_own_classes", key), _classes("of_own_classes", examples["y"]))
+
+    def labels_of(argument: str, tree: Tree) -> np.ndarray:
+        y = leaf_at(f"of_own_classes({argument})", tree, "y")
+        return _classes("of_own_classes", y, f"Remove the unlabelled rows from `{argument}`")
+
+    queues = _shuffled_by_class(numpy_generator("of_own_classes", key), labels_of("examples", examples))
     who, rows = owned_rows("of_own_classes", population)
-    trained = _classes("of_own_classes", population.examples["y"])[rows]
+    trained = labels_of("population", population.examples)[rows]
     taken, owners = [], []
     for client, label in np.unique(np.stack([who, trained], 1), axis=0):
         if label in queues:

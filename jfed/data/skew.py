@@ -16,7 +16,7 @@ import numpy as np
 
 from jfed import _display
 from jfed.core import Population
-from jfed.data._checks import check_labels, leaf_named, owned_rows
+from jfed.data._checks import check_labels_of, leaf_named, owned_rows
 
 
 class Skew(NamedTuple):
@@ -46,8 +46,8 @@ def skew(population: Population, *, num_classes: int, label: str = "y") -> Skew:
     >>> print(found.entropy, found.distance, found.gini)
     [0. 1.] [0.5 0.5] 0.0
     """
-    y = np.asarray(leaf_named(f"skew(label={label!r})", population.examples, label))
-    check_labels(y, num_classes)
+    y = np.asarray(leaf_named("skew", population.examples, label, "label"))
+    check_labels_of("skew", y, num_classes, for_regression="bin them into classes first, with np.digitize")
     who, rows = owned_rows("skew", population)
     size = np.asarray(population.size, np.int64)
     n = size.size

@@ -150,7 +150,7 @@ def memory_mapped(folder: str | os.PathLike) -> Source:
       ValueError: if the folder holds no such files, is incomplete, or a file is damaged.
     """
     folder = _files.located(folder)
-    cure = "write the folder anew with save_memory_mapped."
+    cure = "Give a folder that save_memory_mapped has written, or save the clients again in a new folder."
     try:
         manifest = _files.read_json(folder / _MANIFEST)
         if manifest["format"] != _formats.EXAMPLES:
@@ -177,7 +177,7 @@ def memory_mapped(folder: str | os.PathLike) -> Source:
             inner[entry["path"][-1]] = leaf
     except (OSError, EOFError, *_files.MISFIT) as error:
         reason = f"{Path(error.filename).name} is missing" if isinstance(error, FileNotFoundError) else error
-        raise ValueError(f"memory_mapped({folder}): {reason}; {cure}") from error
+        raise ValueError(f"memory_mapped({folder}): {str(reason).removesuffix('.')}. {cure}") from error
     return on_host(examples, size)
 
 

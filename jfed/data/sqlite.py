@@ -177,6 +177,8 @@ def _tff_clients(
                 "each example as a serialized tf.train.Example."
             )
         clients.setdefault(_name(name), []).append(record)
+    if not clients and split is None:
+        raise ValueError(f"{path}: the database has no examples. Give a database that is not empty.")
     if not clients:
         raise ValueError(
             f"{path}: split={split!r} has no examples. Give a split that occurs in the column split_name of the table "

@@ -155,10 +155,14 @@ def read_table(
         list(itertools.chain(*leaves.values())),
         [name for name in (label, client) if name is not None and name != ""],
     )
-    if odd := sorted({*features} & {*ends, *leave_out}) or ["y"] * ("y" in leaves):
+    if odd := sorted({*features} & {*ends, *leave_out}):
+        role = {client: "the client column", label: "the label column"}.get(odd[0], "also in leave_out=")
         raise ValueError(
-            f"read_table(parties): {odd[0]!r} is the label column, the client column or in leave_out=, so no party can "
-            "have it as a feature. Remove it from parties, and do not name a party 'y'."
+            f"read_table(parties): {odd[0]!r} is {role}, so no party can have it as a feature. Remove it from parties."
+        )
+    if "y" in leaves:
+        raise ValueError(
+            "read_table(parties): a party is named 'y', which is the key of the labels. Rename this party."
         )
     asked = list(dict.fromkeys([*ends, *leave_out, *words, *features]))
     known: dict[Any, Any] = {label: rules.classes or 0.0} | rules.columns if rules else dict.fromkeys(words, True)
@@ -172,10 +176,13 @@ def read_table(
     features = features if leaves else [name for name in cells.frame if name not in ends]
     leaves = leaves or {"x": features}
     if needs_features and not all(leaves.values()):
-        raise ValueError(
-            f"{cells.where}: no column is left to use as a feature, in the table or for one of the parties. Keep at "
-            "least one column besides the label and the client, by listing fewer in leave_out= or more in parties=."
-        )
+        if parties:
+            empty = next(leaf for leaf, own in leaves.items() if not own)
+            raise ValueError(
+                f"{cells.where}: the party {empty!r} has no columns. List at least one for it in parties=."
+            )
+        cure = "List fewer columns in leave_out=" if leave_out else "Give a table that also has columns of features"
+        raise ValueError(f"{cells.where}: no column is left to use as a feature, besides the label or client. {cure}.")
     absent = {name: np.nan for name in features if name not in cells.frame}
     if absent:
         lacks = (
@@ -206,15 +213,7 @@ def read_table(
     found = _all_columns(read_column, held)
     for name in ends:
         if name in found and found[name].gap.any():
-            cure = (
-                "this column must not have missing values. Fill in the value, delete the row if it contains totals or "
-                "units, or pass a missing= list without this value"
-            )
-            raise cells.error(
-                name,
-                found[name].gap,
-                f"; {'the first table has no such class, or the value is empty. Correct the row' if rules else cure}.",
-            )
+            raise _without_value(cells, name, found[name].gap, "label" if name == label else "client", rules)
     _check_last(cells, found.values())
     if rules is None:
         gaps = [name for name in features if found[name].gap.any()]
@@ -292,6 +291,19 @@ def _all_columns(read: Callable[[str], _Column], names: Sequence[str]) -> dict[s
     return columns
 
 
+def _without_value(cells: _cells.Cells, name: str, gap: np.ndarray, role: str, rules: Rules | None) -> ValueError:
+    """The error for rows whose label or client, as `role` says, is empty, marked as missing, or an unknown class."""
+    cure = f"Fill in the {role}, or delete the row"
+    if _cells.is_gap(cells.frame[name].iloc[np.argmax(gap)]):
+        return cells.error(name, gap, f", but every row needs a {role}. {cure}.")
+    if rules and rules.classes and role == "label":
+        found = f", but the training table has no such class, only {shown(list(rules.classes))}"
+        return cells.error(name, gap, f"{found}. Correct the label, or delete the row.")
+    if rules is None:
+        cure += f". If this value is a real {role}, pass missing= with a list that does not contain it"
+    return cells.error(name, gap, f", which counts as a missing value, but every row needs a {role}. {cure}.")
+
+
 def _column(
     cells: _cells.Cells, name: str, known: Any, missing: Sequence[Any], is_label: bool, decimal: str | None
 ) -> _Column:
@@ -303,7 +315,8 @@ def _column(
         gap = np.isnan(value) | np.isin(value, marks)
         wrong = ~gap & ((value > _cells.LARGEST) | (value < -_cells.LARGEST))
     else:
-        place, found = _cells.distinct(cells, name, "give each row a single value, or list the column in leave_out=")
+        cure = "give each row a single value" + ", or list the column in leave_out=" * (known is None and not is_label)
+        place, found = _cells.distinct(cells, name, cure)
         found.append(None)  # for the place -1
         texts = [str(cell) if isinstance(cell, bool) else _names.word(cell) for cell in found]
         has_plus = "+" in texts or (isinstance(known, list) and "+" in known)
@@ -328,18 +341,23 @@ def _column(
             value = _places(cells.where, name, texts, kinds)[place]
             return _Column(value, value < 0, kinds)
     if wrong.any():
-        cure = (
-            "Replace the value with a finite number, add it to missing= if it marks a missing value, or list the "
-            "column in words= (for categories) or leave_out="
-        )
-        cure = (
-            "Replace the value with a finite number, delete the row, or list the column in words= if it has classes"
-            if is_label
-            else cure
-        )
-        raise cells.error(name, wrong, f", and most values in this column are numbers. {cure}.")
+        raise _not_a_number(cells, name, wrong, is_label=is_label, is_first=known is None)
     mean = 0.0 if gap.all() else float(value.mean(where=~gap))
     return _Column(value, gap, mean if known is None else known)
+
+
+def _not_a_number(cells: _cells.Cells, name: str, wrong: np.ndarray, *, is_label: bool, is_first: bool) -> ValueError:
+    """The error for `wrong` cells in a column of numbers; only a first table has options that could mend them."""
+    cure = "Correct the value, or delete the row"
+    if is_first and is_label:
+        cure += ". If the labels are classes, list the column in words="
+    elif is_first:
+        cure = (
+            "Correct the value, add it to missing= if it marks a missing value, or list the column in words= (for "
+            "categories) or leave_out="
+        )
+    reason = "this column is read as numbers" if is_first else "the training table has numbers in this column"
+    return cells.error(name, wrong, f", which is not a finite float32 number, but {reason}. {cure}.")
 
 
 def _of_classes(where: Any, name: str, texts: list[str], place: np.ndarray, known: Any) -> _Column:

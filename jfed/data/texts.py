@@ -157,10 +157,15 @@ def read_texts(
     known = _known(tokenizer, like, classes, missing, decimal)
     if not names.texts:
         raise ValueError("read_texts(text=[]): no text column is given. Pass the name of the column of texts as text=.")
-    if label and (len(names.texts) > 2 or answer or pack or system or tools):
+    if label and (unused := _first_given(answer=answer, pack=pack, system=system, tools=tools)):
         raise ValueError(
-            "read_texts: with label=, the model predicts a class or a score, which uses neither answer nor pack, "
-            "system or tools. Leave out these arguments, and give at most two columns as text=."
+            f"read_texts: {unused}= applies only to next-token prediction, but with label= the model predicts a class "
+            f"or a score. Leave out {unused}= or label=."
+        )
+    if label and len(names.texts) > 2:
+        raise ValueError(
+            f"read_texts(text={_validate.shown(text)}): with label=, the model reads one text or a pair of texts. Give "
+            "at most two columns as text=."
         )
     if not label and (classes is not None or known.missing or decimal):
         raise ValueError(
@@ -203,6 +208,11 @@ def read_texts(
 def _column_name(given: Any) -> str | None:
     """A column's name; those of a frame without a header are numbers."""
     return None if given is None else str(given)
+
+
+def _first_given(**options: Any) -> str:
+    """The name of the first option that is set; "" if none is."""
+    return next((name for name, value in options.items() if value), "")
 
 
 def _listed(given: Any) -> list[Any]:
@@ -249,12 +259,22 @@ def _of_folder(
     classes: Sequence[str],
     form: _cells.Format,
 ) -> Cells:
-    has_options = form.separator or form.sheet or form.column_names or form.quoted is not None
-    if names.answer or names.system or names.tools or names.texts[1:] or (label and client) or has_options:
+    of_prompts = {"answer": names.answer, "system": names.system, "tools": names.tools}
+    of_files = {"separator": form.separator, "sheet": form.sheet, "column_names": form.column_names}
+    if option := _first_given(**of_prompts, **of_files, quoted=form.quoted is not None):
         raise ValueError(
-            f"{folder}: a folder provides only plain texts, grouped either by client or by class. To use answer=, "
-            "system=, tools=, several text columns, both label= and client=, or table options, give a CSV or JSON "
-            "Lines file instead."
+            f"{folder}: {option}= applies only to tables, but this is a folder of plain texts. Leave out {option}=, or "
+            "give a CSV or JSON Lines file."
+        )
+    if names.texts[1:]:
+        raise ValueError(
+            f"{folder}: text= names several columns, but this is a folder of plain texts. Leave out text=, or give a "
+            "CSV or JSON Lines file."
+        )
+    if label and client:
+        raise ValueError(
+            f"{folder}: the entries of a folder are either classes or clients, so it cannot provide both. Leave out "
+            "label= or client=, or give a CSV or JSON Lines file with both columns."
         )
     files = _text_folders.files_in(folder)
     if label:
@@ -394,7 +414,11 @@ def _next_tokens(
         )
         if lost == len(windows):
             raise ValueError(f"{message}. Raise length, and make sure that conversations have an assistant message.")
-        messages.warn(messages.DoubtfulData, f"{message}, and are left out", "Raise length to keep them")
+        messages.warn(
+            messages.DoubtfulData,
+            f"{message}, and are left out",
+            "To keep them, raise length, and make sure that conversations have an assistant message",
+        )
     x, y = np.concatenate(windows).swapaxes(0, 1)
     return {"x": x, "y": y}, None if owner is None else np.repeat(owners, list(map(len, windows)))
 

@@ -241,8 +241,8 @@ def check_embedded(tokenizer: Tokenizer, tokens: np.ndarray) -> None:
     if tokenizer.embedded and largest >= tokenizer.embedded:
         warn(
             DoubtfulData,
-            f"the token {tokenizer.inner.id_to_token(largest)!r} has the number {largest}, and the model has only "
-            f"{tokenizer.embedded} embeddings, so results will be NaN",
+            f"the token {tokenizer.inner.id_to_token(largest)!r} has the id {largest}, but the model has embeddings "
+            f"only for the ids 0 to {tokenizer.embedded - 1}, so results will be NaN",
             "Remove this token from the texts and the chat template, or call resize_token_embeddings in transformers "
             "and save the model again",
         )

@@ -205,10 +205,14 @@ def _split(
     if characters is None:
         characters = _needs_characters(raw, vocabulary)
     parts = {name: [sentences_of(_unspaced.spaced(x) if characters else x) for x in part] for name, part in raw.items()}
-    if not (any(parts["train"]) and any(parts["test"])):
+    if not any(parts["train"]):
+        raise ValueError("read_words: no text contains a word. Give the column that contains the texts as text=.")
+    if not any(parts["test"]):
+        if test is not None:
+            raise ValueError("read_words(test=...): no test text contains a word. Give a table with texts as test=.")
         raise ValueError(
-            "read_words: the training set or the test set has no texts. Give an author two texts or more, so that one "
-            "can be held out, or pass a table of test texts as test=."
+            "read_words: no text can be held out for testing, because no author has more than one. Give an author two "
+            "texts or more, or pass a table of test texts as test=."
         )
     words = _vocabulary(vocabulary, parts["counted"])
     number = {word: i for i, word in enumerate(words)}

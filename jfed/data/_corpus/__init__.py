@@ -155,9 +155,15 @@ def _of_tokens(paths: Sequence[Path], token_dtype: str | None, vocabulary: int, 
     else:
         tokens, scan = _token_shards.read(paths, token_dtype, vocabulary or (stated.size if stated else 0))
     if vocabulary and scan.largest >= vocabulary:
+        if characters:
+            raise ValueError(
+                f"{path}: it has the token {scan.largest}, but the training text has only {vocabulary} different "
+                "characters. Give this set as raw text too, or give the tokenizer that wrote the file as tokenizer=."
+            )
         raise ValueError(
-            f"{path}: it has the token {scan.largest}, outside the tokenizer's vocabulary of {vocabulary}; give the "
-            "tokenizer that wrote the file, or leave out tokenizer=."
+            f"{path}: it has the token {scan.largest}, outside the vocabulary of {vocabulary} (ids 0 to "
+            f"{vocabulary - 1}). Use the tokenizer that wrote the file and a model that fits it, or give the raw texts "
+            "instead."
         )
     if stated is not None and scan.largest >= stated.size and not (vocabulary and isinstance(tokens, Joined)):
         stated = None

@@ -199,11 +199,13 @@ def _check_shard(path: Path) -> None:
     _token_files.refuse_pointer(path)
     if path.suffix.lower() == ".npy":
         _token_files.map_npy(path)  # which says why it holds no tokens
-    if _suffix(path) in _TOKENS:
+    if path.suffix.lower() in _TOKENS:
         raise ValueError(
-            f"{path}: a file of tokens cannot be read if it is compressed or listed together with text files. Unpack "
-            "the file, and give either only token files or only text files."
+            f"{path}: this is a file of tokens, but other files of the source are not. Give only token files, or only "
+            "text files."
         )
+    if _suffix(path) in _TOKENS:
+        raise ValueError(f"{path}: a file of tokens cannot be read while it is compressed. Unpack it first.")
 
 
 def _blocks(path: Path, file: TextIO) -> Iterator[str]:

@@ -65,10 +65,12 @@ class Joined:
             raise ValueError(
                 f"{shard.path}: this shard cannot be read ({error.strerror}). Restore the file, and resume the run."
             ) from error
-        if len(tokens) < count or tokens.min() < 0 or tokens.max() >= self.vocabulary:
+        if len(tokens) < count:
+            raise ValueError(f"{shard.path}: this shard is truncated. Download it again, and resume the run.")
+        if tokens.min() < 0 or tokens.max() >= self.vocabulary:
             raise ValueError(
-                f"{shard.path}: this shard is truncated, or has a token outside the vocabulary of {self.vocabulary}. "
-                "Download the shard again, and resume the run."
+                f"{shard.path}: this shard has a token outside the vocabulary of {self.vocabulary}, so it is damaged "
+                "or comes from another tokenizer. Download or tokenise it again."
             )
         return tokens
 

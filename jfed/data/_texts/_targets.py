@@ -202,7 +202,8 @@ def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> Non
         fix = "Correct the label, add it to missing=, or list all classes in classes= if it is a class"
         messages.warn(
             messages.DoubtfulData,
-            f"{cells.describe(column, is_word)}, a class of its own, although the other labels are mostly numbers",
+            f"{cells.describe(column, is_word)}, which is read as a class of its own, although the other labels are "
+            "mostly numbers",
             fix,
         )
     elif 2 * sum(map(_cells.is_number, words)) > len(words):

@@ -49,13 +49,13 @@ class ChatTemplate:
             if name in ("messages", "tools", "add_generation_prompt"):
                 raise ValueError(
                     f"the chat template already gets {name!r} with each conversation, so it cannot be set as a "
-                    "variable. Remove it from with_variables."
+                    "variable. Leave out this variable."
                 )
             if name not in re.findall(r"\w+", " ".join(self.sources.values())):
                 warn(
                     DoubtfulData,
                     f"the chat template does not read {name!r}, so this variable has no effect",
-                    "Correct the variable's name, or remove it from with_variables",
+                    "Correct the variable's name, or leave it out",
                 )
         return dataclasses.replace(self, variables=self.variables | variables)
 
