@@ -76,6 +76,8 @@ def save(folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = 2) -> 
         cure = (
             f"saved steps in {folder} are never overwritten, so continue from the newest step, or choose another folder"
         )
+        if newest is None:
+            cure = "give the number of completed rounds"
         _validate.whole_number("save", "step", step, cure, low=0 if newest is None else newest + 1)
         steps.begin(folder, step)
 

@@ -52,8 +52,8 @@ def located(path: str | os.PathLike) -> Path:
     """
     if _url(path):
         raise ValueError(
-            f"{path}: this is a URL, but jfed needs a local disk here. Download or mount the data, and give the local "
-            "path."
+            f"{path}: this is a URL, but jfed needs a local disk here. Give a local path, and download or upload the "
+            "files yourself."
         )
     return Path(os.path.expanduser(path))
 
@@ -69,9 +69,10 @@ def stored(path: str | os.PathLike) -> Path:
         return located(path)
     scheme, _, bucket, key = url.groups()
     if scheme.lower() not in SCHEMES or not bucket or ".." in key.split("/"):
-        raise ValueError(
-            f"{path}: jfed cannot store files at this URL; give a local folder, gs://BUCKET/PATH or s3://BUCKET/PATH."
-        )
+        fix = "give a local folder, gs://BUCKET/PATH or s3://BUCKET/PATH"
+        if scheme.lower() in SCHEMES and bucket:
+            fix = "write the path in the bucket without '..'"
+        raise ValueError(f"{path}: jfed cannot read or write files at this URL; {fix}.")
     return cast(Path, BucketPath(scheme.lower(), bucket, PurePosixPath(key)))
 
 
@@ -94,7 +95,8 @@ def in_bucket(path: Path) -> bool:
 def require_disk(folder: Path, what: str, cure: str) -> None:
     """Raises a `ValueError` with a `cure` if `what` is to use a folder in a bucket."""
     if in_bucket(folder):
-        raise ValueError(f"{what}: it needs a file system, but {folder} is in a cloud bucket; {cure}.")
+        fix = cure[:1].upper() + cure[1:]
+        raise ValueError(f"{what}: this option needs a file system, but {folder} is in a cloud bucket. {fix}.")
 
 
 def is_writable(folder: Path) -> bool:
@@ -289,7 +291,7 @@ def _blocks(path: Path, file: Any, most: int, cure: str = "unpack it yourself") 
 def _refuse_archive(path: Path, file: Any) -> None:
     start = file.peek(262)
     if kind := "a tar archive" if start[257:262] == b"ustar" else _known(start, _ARCHIVES):
-        raise ValueError(f"{path}: is {kind}; unpack it, and name the file inside it that you need.")
+        raise ValueError(f"{path}: this file is {kind}. Unpack it, and give the path of the unpacked data.")
 
 
 def _known(start: bytes, marks: dict[bytes, str]) -> str | None:

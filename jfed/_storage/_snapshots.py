@@ -49,6 +49,10 @@ class Known(NamedTuple):
 class NotStorable(ValueError):
     """A part of a value cannot be stored; the text is its path and what it is."""
 
+    def __init__(self, text: str, fix: str = ""):
+        super().__init__(text)
+        self.fix = fix  # a sentence without its full stop, if the caller's usual fix would not help
+
 
 def is_snapshot(node: Any) -> bool:
     """Whether a node of a pytree is a `Snapshot`."""
@@ -130,7 +134,7 @@ class Encoder:
         if id(value) in self._done:
             return ["again", self._done[id(value)][0]]
         if id(value) in self._open:
-            raise NotStorable(f"{path} contains itself")
+            raise NotStorable(f"{path} contains itself", "Remove this circular reference")
         self._open.add(id(value))
         node = self._of_object(value, path) or self._of_array(value) or self._of_container(value, path)
         self._open.remove(id(value))
@@ -168,7 +172,8 @@ class Encoder:
     def _of_container(self, value: Any, path: str) -> list:
         kind = type(value)
         if isinstance(value, set | frozenset | dict) and any(map(_has_tensor, value)):
-            raise NotStorable(f"{path} has a tensor as a key (use int(key), since tensors are hashed by identity)")
+            fix = "Use a Python number as the key, such as int(key), since tensors are hashed by identity"
+            raise NotStorable(f"{path} has a tensor as a key", fix)
         if kind in _SEQUENCES.values():
             return [kind.__name__, self._entries(value, path)]
         if kind is collections.deque:
@@ -184,10 +189,13 @@ class Encoder:
         elif dataclasses.is_dataclass(kind):
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
             fields |= getattr(value, "__dict__", {})
+        elif kind is np.ndarray:
+            raise NotStorable(f"{path} is a ndarray of {value.dtype}", "Use a list, or arrays of plain numbers")
         else:
-            raise NotStorable(f"{path} is a {kind.__name__}" + (f" of {value.dtype}" if kind is np.ndarray else ""))
+            raise NotStorable(f"{path} is a {kind.__name__}")
         if class_named(kind.__module__, kind.__qualname__, self._classes) is not kind:
-            raise NotStorable(f"{path} is a {kind.__name__}, whose class is defined within the round")
+            fix = "Define the class at the top level of its file"
+            raise NotStorable(f"{path} is a {kind.__name__}, whose class is defined within a function", fix)
         return ["record", self._fields(fields, path), kind.__module__, kind.__qualname__]
 
     def _entries(self, values: Any, path: str) -> list:

@@ -167,10 +167,15 @@ def checked_owner(where: str, graph: Graph, owner: Any) -> np.ndarray:
 
 
 def _check(where: str, graph: Graph, num_clients: int) -> None:
-    if not isinstance(graph, Graph) or graph.graph_of is not None:
+    if not isinstance(graph, Graph):
         raise ValueError(
-            f"{where}: this function works only on the nodes of one graphs.Graph. To partition a set of whole graphs "
-            "or other examples, use data.partition.iid or data.partition.dirichlet."
+            f"{where}: this function works only on the nodes of one graphs.Graph, but it got a {type(graph).__name__}. "
+            "Make a Graph with graphs.read or graphs.from_arrays."
+        )
+    if graph.graph_of is not None:
+        raise ValueError(
+            f"{where}: this function works only on the nodes of one graph, but the data are a set of whole graphs. "
+            "Partition such a set with data.partition.iid or data.partition.dirichlet."
         )
     _validate.at_least_one(where, "num_clients", num_clients, "10 is usual")
     if num_clients > len(graph.x):

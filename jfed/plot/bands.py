@@ -101,10 +101,11 @@ def plot_bands(
     from jfed.plot._figure import Figure
 
     _validate.at_least_one("plot_bands", "smooth", smooth, "give 1 for no smoothing")
-    if not panels or not all(panel.curves for panel in panels.values()):
+    if not panels:
+        raise ValueError("plot_bands(panels={}): it needs at least one panel. Give panels={title: plot.Panel(curves)}.")
+    if empty := [title for title, panel in panels.items() if not panel.curves]:
         raise ValueError(
-            "plot_bands(panels): it needs at least one panel, and each panel needs at least one curve. Remove empty "
-            "panels, and check that there are results to plot."
+            f"plot_bands(panels): the panel {empty[0]!r} needs at least one curve. Add a curve, or remove the panel."
         )
     across = 2 if len(panels) == 4 else min(len(panels), _ACROSS)
     down = -(-len(panels) // across)

@@ -171,7 +171,7 @@ def plot_distribution(
     values = values[np.isfinite(values)]
     if not values.size:
         raise ValueError(
-            "plot_distribution(values=[]): it needs at least one finite value, but the values are empty, NaN or "
+            "plot_distribution(values): it needs at least one finite value, but the values are empty, NaN or "
             "infinite. Give one number for each client, such as its accuracy."
         )
     figure, axes = canvas(title, xlabel, "clients")

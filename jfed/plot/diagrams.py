@@ -54,11 +54,15 @@ def plot_graphs(path: str | os.PathLike | None, graphs: Mapping[str, Graph], *, 
         )
     for name, graph in graphs.items():
         shape, ends = np.shape(graph.positions), np.array([end for edges in graph.rounds for end in edges], int)
-        if len(shape) != 2 or shape[1] != 2 or (ends.size and not 0 <= ends.min() <= ends.max() < shape[0]):
-            furthest = f", and edges go to peer {ends.max()}" if ends.size else ""
+        if len(shape) != 2 or shape[1] != 2:
             raise ValueError(
-                f"plot_graphs({name!r}): positions have shape {shape}{furthest}. Give an array of the shape [peers, "
-                "2], with a position for every peer, and number the peers from 0."
+                f"plot_graphs({name!r}): positions have the shape {shape}, but must have the shape [peers, 2]. Give an "
+                "x and a y for each peer."
+            )
+        if (unknown := ends[(ends < 0) | (ends >= shape[0])]).size:
+            raise ValueError(
+                f"plot_graphs({name!r}): an edge has the peer {unknown[0]}, but there are positions only for the peers "
+                f"0 to {shape[0] - 1}. Number the peers from 0, and give a position for each."
             )
     across = min(across, len(graphs))
     down = -(-len(graphs) // across)
@@ -249,8 +253,8 @@ def plot_schedule(
         )
     if len(names) != len(lasts):
         raise ValueError(
-            f"plot_schedule(lasts={tuple(lasts)}): it needs durations, one for each of the {len(names)} names of "
-            f"operations. Give {len(names)} durations."
+            f"plot_schedule: names has {len(names)} operations, but lasts has {len(lasts)} durations. Give lasts= with "
+            f"one duration for each of the {len(names)} names."
         )
     tables = {name: [np.asarray(table, int) for table in three] for name, three in schedules.items()}
     for name, three in tables.items():
@@ -261,9 +265,12 @@ def plot_schedule(
                 "that are not empty and have the same shape [ticks, devices]."
             )
         if three[0].min() < 0 or three[0].max() >= len(names):
+            wrong, fix = three[0].max(), "Correct the op, or add entries to names= and lasts="
+            if three[0].min() < 0:
+                wrong, fix = three[0].min(), "Correct the op, and write 0 where a device is idle"
             raise ValueError(
-                f"plot_schedule({name!r}: op {three[0].max()}): each op must be 0 to {len(names) - 1}, because it is "
-                "an index into names. Correct the op, or add entries to names= and lasts=."
+                f"plot_schedule({name!r}): the schedule has the op {wrong}, but each op must be 0 to {len(names) - 1}, "
+                f"because it is an index into names. {fix}."
             )
     durations = np.asarray(lasts, float)
     ends = max(durations[op].max(axis=1).sum() for op, _, _ in tables.values())

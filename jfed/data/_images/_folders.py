@@ -48,12 +48,15 @@ def files_in(root: Path) -> tuple[list[File], list[str]]:
             f"{root}: this folder contains no images. Unpack any archives, and give the folder that has one subfolder "
             "of images for each class."
         )
-    if lost:
-        return files, [
-            f"{len(lost)} broken links or hidden folders of images are left out, such as {lost[0]}. To read them, "
-            "repair the symbolic links, or remove the dot from the start of the folder names"
-        ]
-    return files, []
+    notes = []
+    if links := [path for path in lost if not path.is_dir()]:
+        notes.append(f"{len(links)} broken links are left out, such as {links[0]}. Repair or delete these links")
+    if hidden := [path for path in lost if path.is_dir()]:
+        notes.append(
+            f"{len(hidden)} hidden folders of images are left out, such as {hidden[0]}. To read them, remove the dot "
+            "from the start of their names"
+        )
+    return files, notes
 
 
 def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts) -> Listing:
@@ -76,9 +79,10 @@ def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts
     ]
     labelled = sorted((entry for entry in entries if entry.label), key=lambda entry: entry.label)
     if not labelled:
+        fix = f", or give a layout= with fewer levels than {spelled!r}" if layout and len(levels) > 1 else ""
         raise ValueError(
             f"{root}: images such as {files[0].path} are not in a class folder, so they have no labels. Move them into "
-            f"one folder for each class, or give a layout= other than {spelled!r}."
+            f"one folder for each class{fix}."
         )
     with_labels = {entry.part for entry in labelled} | {_listing.WHOLE}
     unlabelled = Counter(entry.part for entry in entries if entry.part not in with_labels)

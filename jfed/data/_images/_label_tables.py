@@ -57,6 +57,11 @@ def listing(
             )
     if not labelled:
         where, others = tables[0].cells.where, tables[0].others
+        if columns.label is not None:
+            raise ValueError(
+                f"{where}: label={columns.label!r:.200} names a column that the table does not have; give label= with "
+                f"names from {others!r:.300}."
+            )
         raise ValueError(
             f"{where}: no column of labels was found, so give label= with one column of classes, or with several "
             f"columns of 0 and 1. The table has the columns {others!r:.300}."
@@ -261,9 +266,12 @@ def _classes(table: Table, column: str) -> list[str]:
         found = (
             f"{table.cells.where}: each of the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}"
         )
+        seeming = "scores" if has_lists_or_scores else "ids"
+        if any("|" in name for name in names):
+            seeming = "lists of labels"
         messages.warn(
             messages.DoubtfulData,
-            f"{found}, is one class, although they look like ids, scores or lists of labels",
+            f"{found}, is read as a separate class, although the values look like {seeming}",
             "if they are not classes, name the right column or columns with label=",
         )
     return [names[word] for word in words]

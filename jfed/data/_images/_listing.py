@@ -120,7 +120,8 @@ def choose(where: object, entries: Sequence[Entry], unlabelled: Mapping[str, int
         fix = "Choose the test split with test=" + (
             f", or give validation={validation!r} to use that split for validation" if validation in others else ""
         )
-        notes.append(f"the splits {others} are left out, and the test split is {test!r}. {fix}")
+        chosen = "there is no test split" if test is None else f"the test split is {test!r}"
+        notes.append(f"the splits {others} are left out, and {chosen}. {fix}")
     # A test part without labels beside a validation part is how benchmarks are published.
     if missed := sorted(name for name in unlabelled if test is None or not _words.is_held_out(name)):
         notes.append(
@@ -156,9 +157,9 @@ def by_name(
     """
     train, test, validation = ({entry.label for entry in entries if entry.part == part} for part in choice.names)
     classes, number = _classes.joined(
-        f"{where}, part {choice.names.test!r}", train, test, order, are_folders=are_folders
+        f"{where}, split {choice.names.test!r}", train, test, order, are_folders=are_folders
     )
-    number = _classes.matched(f"{where}, part {choice.names.validation!r}", validation, classes) | number
+    number = _classes.matched(f"{where}, split {choice.names.validation!r}", validation, classes) | number
     return numbered(entries, choice, classes, lambda label: number.get(label, NO_LABEL), of_clients)
 
 

@@ -143,9 +143,12 @@ def _by_table(root: Path, files: Sequence[File], asked: Asked) -> Listing:
     if tables.unread and (are_named or not tables.read):
         raise ValueError(f"{next(iter(tables.unread.values()))} {_AS_FRAME}")
     if not tables.read:
+        column = f"a column with the names of the images, such as {files[0].path.name}"
+        if asked.image is not None:
+            column = f"the column image={asked.image!r}"
         raise ValueError(
-            f"{root}: no table has a column with the names of the images, such as {files[0].path.name}. Give the path "
-            "of the table as labels=, and its column of file names as image=."
+            f"{root}: no table has {column}. Give the path of the table as labels=, and its column of file names as "
+            "image=."
         )
     return _of_tables(root, files, tables, asked)
 

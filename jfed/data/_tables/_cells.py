@@ -114,7 +114,8 @@ class Asked(NamedTuple):
             len(header),
             _limits.COLUMNS,
             "columns",
-            "check that each row is on its own line, or keep fewer columns",
+            "put each row on its own line, or keep fewer columns",
+            subject="the header",
         )
         found = self.count(header)
         if found < len({*map(folded, self.names)}) and not (self.some and found):

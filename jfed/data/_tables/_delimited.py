@@ -220,7 +220,9 @@ def _check_row(file: TextFile, row: Row, least: int, most: int) -> None:
     if not least <= len(row.cells) <= _limits.COLUMNS or any(map(str.strip, row.cells[most:])):
         where = f"{file.path}, line {row.line}"
         _limits.check(where, len(row.cells), _limits.COLUMNS, "cells", "check that each row is on its own line")
-        fix = "Put quotation marks around values that contain the separator, add any missing cells, or delete the line"
+        fix = "Put quotation marks around values that contain the separator, or delete the line"
+        if len(row.cells) < least:
+            fix = "Add the missing cells, or delete the line"
         if file.quoted and '"' in row.lines[0]:
             fix += f". If the quotation marks are the cause, {_quoting.FIX}"
         if _is_cut_by_return(file, row):

@@ -38,10 +38,12 @@ BLOCK = 2**18  # bytes that are read at once
 UNPACK = "unpack it yourself if you trust the file"
 
 
-def check(where: Any, count: int, limit: int, what: str, fix: str = "use a smaller file") -> None:
+def check(
+    where: Any, count: int, limit: int, what: str, fix: str = "use a smaller file", *, subject: str = "it"
+) -> None:
     """Raises a `ValueError` if there are more than `limit` of `what`."""
     if count > limit:
-        raise _files.Unusable(f"{where}: it has more than {limit:,} {what}, which is the limit; {fix}.")
+        raise _files.Unusable(f"{where}: {subject} has more than {limit:,} {what}, which is the limit; {fix}.")
 
 
 def check_unpacked(path: Path, allowed: Unpacked, size: int, rows: int, fix: str, unit: str = "rows") -> None:

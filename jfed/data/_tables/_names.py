@@ -122,5 +122,5 @@ def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> 
     if "-1" in names and "-2" not in names and (len(names) == 1 or not {*names} <= {"-1", "0", "1", "+1"}):
         marks.add("-1")
     if marks:
-        found = f"{where}: the column {column!r} has {min(marks)!r}, which is read as an ordinary class or client"
-        messages.warn(messages.DoubtfulData, f"{found}, but may mean a missing value", fix)
+        found = f"{where}: the column {column!r} has {min(marks)!r}, which may mean a missing value"
+        messages.warn(messages.DoubtfulData, f"{found} but is read as an ordinary one", fix)

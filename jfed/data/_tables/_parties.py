@@ -52,7 +52,7 @@ def joined(
     everywhere = {_cells.folded(name) for header in headers.values() for name in header}
     if unknown := [name for name in leave_out if _cells.folded(name) not in everywhere]:
         raise ValueError(
-            f"the parties: none has the column {unknown[0]!r} that leave_out names. Correct the name, or remove it "
+            f"leave_out names the column {unknown[0]!r}, but no party has this column. Correct the name, or remove it "
             "from leave_out."
         )
     frames, of_words = {}, {}

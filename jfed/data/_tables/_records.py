@@ -201,9 +201,8 @@ def _with_names(where: Any, header: Sequence[Any], rows: Sequence[Any], asked: A
 
 def _of_rows(where: Any, rows: list[Any], numbers: Sequence[int], unit: str, asked: Asked, form: Format) -> Cells:
     if not rows:
-        raise ValueError(
-            f"{where}: there are no {'texts' if asked.texts else 'rows'} to read. Give data with at least one."
-        )
+        what = "text" if asked.texts else "row"
+        raise ValueError(f"{where}: there are no {what}s to read. Give data with at least one {what}.")
     if all(isinstance(row, list | tuple) and not _messages.is_conversation(row) for row in rows):
         header, below = asked.header(where, rows[:1], form.column_names)
         rows, numbers = _with_names(where, header, rows, asked)[below:], numbers[below:]
@@ -227,6 +226,6 @@ def _of_rows(where: Any, rows: list[Any], numbers: Sequence[int], unit: str, ask
             fix += ", or give the key that contains the rows as sheet="
         asked.require(f"{where}, {unit} {numbers[0]}", keys, fix)
     places = asked.places(where, keys)
-    _limits.check(where, len(rows) * len(places), _limits.OBJECTS, "cells", "save it as Parquet")
+    _limits.check(where, len(rows) * len(places), _limits.OBJECTS, "cells", "save it as Parquet", subject="the table")
     columns = [[row.get(keys[i]) for row in rows] for i in places]
     return Cells(where, _cells.named(where, _cells.frame_of(columns, numbers), places), unit)

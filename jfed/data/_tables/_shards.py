@@ -89,7 +89,8 @@ def read(files: Sequence[Path], asked: Asked, read_file: Callable[[Path, Asked],
     if not others:
         return first
     where = f"{first.where} and {len(others)} more"
-    _limits.check(where, sum(len(shard.frame) for shard in shards), _limits.ROWS, "rows", "give fewer files")
+    rows = sum(len(shard.frame) for shard in shards)
+    _limits.check(where, rows, _limits.ROWS, "rows", "give fewer files", subject="the joined table")
     for shard in others:
         _check_alike(first, shard, asked)
 

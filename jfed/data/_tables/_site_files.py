@@ -62,8 +62,8 @@ def splits_of(source: Any) -> dict[str, Files]:
         files = {str(name): _files.located(source[name]) for name in sorted(source, key=str)}
         if absent := [site for site, file in files.items() if not file.exists()]:
             raise ValueError(
-                f"site {absent[0]!r}: there is no file {files[absent[0]]}. Give a path that is absolute, or relative "
-                "to the current folder."
+                f"the table for {absent[0]!r}: there is no file {files[absent[0]]}. Give a path that is absolute, or "
+                "relative to the current folder."
             )
         by_split = {_splits.split_of(Path(name)): [file] for name, file in files.items() if not _without_split(name)}
         are_splits = len(by_split) == len(files) and "train" in by_split
@@ -95,9 +95,12 @@ def _by_site(files: Sequence[Path]) -> Files:
         return list(files)
     for name, file in zip(names, files, strict=True):
         if not name or names.count(name) > 1:
+            cause = (
+                f"another file is also named after the site {name!r}" if name else "this file is not named after a site"
+            )
             raise ValueError(
-                f"{file}: each table in the folder is one site, but this file's name gives no site name, or the same "
-                "one as another file. Rename the file after its site, or move it out of the folder."
+                f"{file}: each table in the folder is one site, but {cause}. Rename the file after its own site, or "
+                "move it out of the folder."
             )
     return dict(sorted(zip(names, files, strict=True)))
 

@@ -88,8 +88,8 @@ def rules_of(summaries: Mapping[str, Summary]) -> Rules:
                 )
     if nowhere := set.intersection(*({*own["absent"]} for own in summaries.values())):
         raise ValueError(
-            f"{_WHERE}: none has the column {min(nowhere)!r} that leave_out names. Correct the name, or remove it from "
-            "leave_out."
+            f"leave_out names the column {min(nowhere)!r}, but no site has this column. Correct the name, or remove it "
+            "from leave_out."
         )
     by_site = {site: {one["name"]: one for one in own["columns"]} for site, own in summaries.items()}
     for name in dict.fromkeys(name for columns in by_site.values() for name in columns):
@@ -152,7 +152,11 @@ def _learned(name: str, columns: Mapping[str, dict[str, Any]]) -> float | list[s
     words = {site: one["words"] for site, one in columns.items() if "words" in one}
     numbers = {site: one for site, one in columns.items() if "count" in one}
     if words and numbers:
-        raise _mixed(name, next(iter(numbers)), words)
+        fix = (
+            "Use the same type at all sites, or name the column in words= to read it as categories, or in "
+            "leave_out= to drop it"
+        )
+        raise _mixed(name, next(iter(numbers)), words, fix)
     if words:
         return _union(name, words)
     count = sum(one["count"] for one in numbers.values())
@@ -166,7 +170,9 @@ def _words_of_labels(summaries: Mapping[str, Summary]) -> list[str]:
     if not words:
         return []
     if with_numbers := [site for site in summaries if site not in words]:
-        raise _mixed(label, with_numbers[0], words)
+        raise _mixed(
+            label, with_numbers[0], words, "Write the labels as class names at all sites, or as numbers at all sites"
+        )
     classes = _union(label, words)
     declared = (own for site, own in words.items() if summaries[site]["labels"]["declared"])
     return next((own for own in declared if len(own) == len(classes)), classes)
@@ -186,10 +192,9 @@ def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
     return sorted(word for word, _ in spelled.values())
 
 
-def _mixed(name: str, with_numbers: str, words: Mapping[str, Sequence[str]]) -> ValueError:
+def _mixed(name: str, with_numbers: str, words: Mapping[str, Sequence[str]], fix: str) -> ValueError:
     site = max(words, key=lambda site: len(words[site]))
     return ValueError(
         f"site {with_numbers!r} has numbers in the column {name!r}, and site {site!r} has text such as "
-        f"{_validate.shown(list(words[site][:3]))}. Use the same type at all sites, or name the column in words= to "
-        "read it as categories, or in leave_out= to drop it."
+        f"{_validate.shown(list(words[site][:3]))}. {fix}."
     )

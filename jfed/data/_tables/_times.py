@@ -61,9 +61,11 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     elif np.isfinite(times).all():
         plain, times = times, _of_numbers(cells, column, numbers, times, owner)
     if not np.isfinite(times).all():
-        raise cells.error(
-            column, ~np.isfinite(times), ", which is not a time or is ambiguous. Write times as in 2024-12-31 23:59."
-        )
+        is_wrong = ~np.isfinite(times)
+        fix = ", which is not a time in an unambiguous format. Write all times as in 2024-12-31 23:59."
+        if _cells.is_blank(cells.frame[column].iloc[is_wrong.argmax()]):
+            fix = ", but every row needs a time. Fill in the time, or delete the row."
+        raise cells.error(column, is_wrong, fix)
     if are_series:
         _check_steps(cells, column, times, owner)
     if plain is None:
@@ -115,8 +117,8 @@ def _of_numbers(cells: _cells.Cells, column: str, written: Any, plain: np.ndarra
     if _numeric_dates.has_interleaved_runs(plain[rows], times[rows]):
         messages.warn(
             messages.DoubtfulData,
-            f"{cells.where}: the column {column!r} rises in several regular runs, as dates in an unknown format would, "
-            f"and sorting its values as {reading.name} mixes these runs",
+            f"{cells.where}: the column {column!r} rises and restarts in several regular runs, as dates in an unknown "
+            f"format do, so sorting its values as {reading.name} may put the rows in the wrong order",
             f"{as_dates}. If the values are read correctly, sort the rows by this column to silence this warning",
         )
     return times
@@ -143,8 +145,8 @@ def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.
     steps[order[1:]] = np.where(np.diff(owner[order]) == 0, np.diff(times[order]), np.nan)
     if np.any(steps == 0):
         fix = (
-            "If the table has several series, give the column that identifies them as --client. Otherwise "
-            "remove one of the two rows"
+            "If the table has several series, give the column that identifies them as client= (--client on "
+            "the command line). Otherwise remove one of the two rows"
         )
         raise cells.error(column, steps == 0, f", and this time occurs twice in the same series. {fix}.")
     is_late = steps > 1.5 * np.nanmedian(np.append(steps, np.inf))  # months differ by less

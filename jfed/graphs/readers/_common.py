@@ -24,12 +24,15 @@ PARTS = {
 
 def check_features(where: Any, nodes: int, features: int) -> None:
     """Refuses features whose dense array would be too large."""
-    _limits.check(where, int(nodes) * int(features), VALUES, "feature values", "keep fewer nodes or features")
+    count = int(nodes) * int(features)
+    _limits.check(where, count, VALUES, "feature values", "keep fewer nodes or features", subject="the graph")
 
 
 def check_edges(where: Any, count: int) -> None:
     """Refuses too long a list of edges."""
-    _limits.check(where, count, EDGES, "edges", "list each edge only once, or use a smaller subgraph")
+    _limits.check(
+        where, count, EDGES, "edges", "list each edge only once, or use a smaller subgraph", subject="the graph"
+    )
 
 
 def is_a(value: Any, module: str, *classes: str) -> bool:
@@ -52,8 +55,8 @@ def array(where: Any, name: str, value: Any) -> np.ndarray:
         raise ValueError(f"{where}: the rows of {name} differ in length. Give all rows the same length.") from error
 
 
-def indices(where: Any, name: str, values: np.ndarray, count: int, first: int = 0) -> np.ndarray:
-    """Checks that values are among `count` integers from `first` on, and returns them as int32 from 0."""
+def indices(where: Any, name: str, values: np.ndarray, count: int, first: int = 0, *, of: str = "nodes") -> np.ndarray:
+    """Checks that values number `count` things, named by `of`, from `first` on, and returns them as int32 from 0."""
     if values.dtype.kind not in "iuf" or values.dtype.kind == "f" and (values != np.round(values)).any():
         raise ValueError(
             f"{where}: {name} has values that are not integers. Give integer indices that count from {first}."
@@ -61,10 +64,7 @@ def indices(where: Any, name: str, values: np.ndarray, count: int, first: int = 
     for value in (values.min(), values.max()) if values.size else ():
         if not first <= value < first + count:
             found = f"{name} has the value {value:.0f}, outside {first} to {first + count - 1}"
-            raise ValueError(
-                f"{where}: {found}. Indices must count from {first}, and may refer only to nodes, graphs, classes or "
-                "clients that exist."
-            )
+            raise ValueError(f"{where}: {found}. Number the {of} from {first}, and refer only to {of} that exist.")
     values = values.astype(np.int32, copy=False)
     return values - first if first else values
 

@@ -87,7 +87,18 @@ def _places(where: Any, header: list[str], given: Sequence[str]) -> list[int]:
     if places := _named_places(header, given):
         return places
     named = [i for i, name in enumerate(header) if name]
-    if given or len(named) < 2 or len(named) > 2 and header[named[0]] != "column 1":
+    if len(named) < 2:
+        raise ValueError(
+            f"{where}: the two ends of each edge need two columns, but the table has only the named columns "
+            f"{[header[i] for i in named]!r:.200}. Give a table with the ids of two nodes in each row, or its "
+            "separator as separator=."
+        )
+    if given:
+        raise ValueError(
+            f"{where}: ends={list(given)} does not match two columns of the table. Give two of the columns "
+            f"{header!r:.200} as ends=."
+        )
+    if len(named) > 2 and header[named[0]] != "column 1":
         raise ValueError(
             f"{where}: the two ends of the edges were not found among the columns {header!r:.200}; {_FIX}."
         )

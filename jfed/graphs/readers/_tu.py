@@ -31,7 +31,9 @@ def read(indicator: Path, label: int | str | None) -> Graph:
             f"{folder}: this data set has no graph labels or targets to predict. Add the file {name}_graph_labels.txt, "
             "with one line for each graph."
         )
-    graph_of = _common.indices(folder, indicator.name, numbers(indicator, np.int64, columns=1), len(y), first=1)
+    graph_of = _common.indices(
+        folder, indicator.name, numbers(indicator, np.int64, columns=1), len(y), first=1, of="graphs"
+    )
     y, graph_of = _without_empty_graphs(folder, y, graph_of)
     classes: list[str] = []
     are_amounts = (np.floor(y) < y).any() and len(np.unique(y)) > _classes.MOST

@@ -105,7 +105,7 @@ def build(
     """
     y, classes = _labels_of(where, y, classes)
     if graph_of is not None:
-        graph_of = _common.indices(where, "graph_of", _column(where, "graph_of", graph_of), len(y))
+        graph_of = _common.indices(where, "graph_of", _column(where, "graph_of", graph_of), len(y), of="graphs")
     nodes = len(y if graph_of is None else graph_of)
     if len(names) not in (0, nodes):
         raise ValueError(
@@ -188,7 +188,7 @@ def _labels_of(where: Any, y: Any, classes: Sequence[str]) -> tuple[np.ndarray, 
             return _common.numbered(y, is_given & np.isin(y, [*map(int, names)]))
     is_given &= y >= 0
     numbers = np.full(len(y), -1, np.int32)
-    numbers[is_given] = _common.indices(where, "y", y[is_given].astype(float), len(classes) or 2**31 - 1)
+    numbers[is_given] = _common.indices(where, "y", y[is_given].astype(float), len(classes) or 2**31 - 1, of="classes")
     return numbers, classes
 
 
@@ -314,7 +314,7 @@ def _part(where: Any, name: str, part: Any, examples: int) -> np.ndarray:
                 "for each example."
             )
         part = np.flatnonzero(part)
-    numbers = np.unique(_common.indices(where, name, part, examples))
+    numbers = np.unique(_common.indices(where, name, part, examples, of="examples"))
     if len(numbers) < len(part):
         raise ValueError(
             f"{where}: {name} lists an example more than once. List each index only once, or give a boolean mask with "
@@ -326,11 +326,13 @@ def _part(where: Any, name: str, part: Any, examples: int) -> np.ndarray:
 def _owners(where: Any, owner: Any, clients: Sequence[str], examples: int) -> tuple[np.ndarray, Sequence[str]]:
     owner = _column(where, "owner", owner)
     is_given = ~_labels.gaps(owner)
-    if len(owner) != examples or not is_given.all():
+    if len(owner) != examples:
         raise ValueError(
-            f"{where}: a client is given for {is_given.sum():,} examples, but there are {examples:,} examples. Give "
-            "each example exactly one client."
+            f"{where}: owner has {len(owner):,} entries, but y has {examples:,}. Give exactly one client for each "
+            "entry of y."
         )
+    if not is_given.all():
+        raise ValueError(f"{where}: example {is_given.argmin()} has no client. Give each example exactly one client.")
     if len(clients):
-        return _common.indices(where, "owner", owner, len(clients)), clients
+        return _common.indices(where, "owner", owner, len(clients), of="clients"), clients
     return _common.numbered(np.array(owner.tolist()), is_given)

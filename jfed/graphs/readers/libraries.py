@@ -32,7 +32,9 @@ def from_pyg(data: Any) -> Graph:
     if _common.is_a(data, _PYG, "Batch"):
         data = data.to_data_list()
     graphs = list(data) if isinstance(data, list | tuple) or _common.is_a(data, _PYG, "Dataset") else [data]
-    for graph in graphs or [None]:
+    if not graphs:
+        raise ValueError(f"{where}: this {type(data).__name__} is empty. Give at least one PyTorch Geometric graph.")
+    for graph in graphs:
         _check_pyg(graph)
     sizes = [graph.num_nodes for graph in graphs]
     _common.check_features(where, sum(sizes), graphs[0].num_node_features)
@@ -43,10 +45,12 @@ def from_pyg(data: Any) -> Graph:
 
     def joined(key: str) -> np.ndarray:
         parts = [np.atleast_1d(_common.array(where, key, graph[key])) for graph in graphs if key in graph]
-        if len(parts) < len(graphs) or len({part.shape[1:] for part in parts}) > 1:
+        if len(parts) < len(graphs):
+            raise ValueError(f"{where}: only some graphs have the attribute {key}. Set it on every graph.")
+        if len({part.shape[1:] for part in parts}) > 1:
             raise ValueError(
-                f"{where}: some graphs lack the attribute {key}, or have it with a different number of columns. Give "
-                "every graph this attribute, with the same number of columns."
+                f"{where}: the graphs differ in the number of columns of {key}. Give it the same number of columns in "
+                "every graph."
             )
         return np.concatenate(parts)
 
@@ -82,10 +86,12 @@ def from_networkx(
     where = "from_networkx"
     is_list = isinstance(graph_or_list, list | tuple)
     graphs = list(graph_or_list) if is_list else [graph_or_list]
-    if not graphs or not all(_common.is_a(graph, "networkx", "Graph") for graph in graphs):
+    if not graphs:
+        raise ValueError(f"{where}: the list of graphs is empty. Give at least one networkx graph.")
+    if others := [graph for graph in graphs if not _common.is_a(graph, "networkx", "Graph")]:
         raise ValueError(
-            f"{where}: this {type(graph_or_list).__name__} is not a networkx graph. Give a networkx graph, or a list "
-            "of such graphs that is not empty."
+            f"{where}: a {type(others[0]).__name__} is not a networkx graph. Give a networkx graph, or a list of such "
+            "graphs."
         )
     _common.check_edges(where, sum(graph.number_of_edges() for graph in graphs))
     ids = [node for graph in graphs for node in graph]
@@ -95,9 +101,11 @@ def from_networkx(
     keys, node_keys = set().union(*examples), set().union(*nodes)
     for option, key in (("label", label), ("client", client)):
         if key is not None and key not in keys:
+            holder = "graph" if are_examples else "node"
+            fix = f", or give {option}= with one of {sorted(map(str, keys))!r:.200}" if keys else ""
             raise ValueError(
-                f"{where}({option}={key!r}): there is no attribute of this name. Give one of the attributes "
-                f"{sorted(map(str, keys))!r:.200}."
+                f"{where}({option}={key!r}): no {holder} has an attribute of this name. Store the {option} of each "
+                f"{holder} in this attribute{fix}."
             )
     chosen = list((node_keys - {label}) & {"x"}) if features is None else _validate.listed(features)
     if label in chosen and not are_examples:

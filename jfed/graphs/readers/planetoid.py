@@ -76,7 +76,8 @@ def _stem(folder: Path, name: str | None) -> Path:
     if name is None and len(stems) == 1:
         [name] = stems
     if name is None or name.lower() not in stems:
-        raise ValueError(f"{folder}: it contains the data sets {list(stems)}. Choose one of them with name=.")
+        found = f"it contains the data sets {list(stems)}" + ("" if name is None else f", but not {name!r}")
+        raise ValueError(f"{folder}: {found}. Choose one of them with name=.")
     return stems[name.lower()]
 
 
@@ -92,13 +93,13 @@ def _matrix(described: _pickles.Described) -> np.ndarray:
         dense = _pickles.numbers(described)
         return dense.reshape(len(dense), dense.shape[1])
     state = {os.fsdecode(key): value for key, value in described.state.items()}
-    _common.check_features("the matrix", *state["_shape"])
+    _common.check_features("in its matrix", *state["_shape"])
     data, indices, indptr = (_pickles.numbers(state[key]) for key in ("data", "indices", "indptr"))
     return npz.csr(data, indices, indptr, state["_shape"]).toarray()
 
 
 def _edges(neighbours: dict[int, list[int]]) -> tuple[np.ndarray, int]:
     """The edges [E, 2], and the number of nodes that have a list of neighbours."""
-    _common.check_edges("the graph", sum(map(len, neighbours.values())))
+    _common.check_edges("in its lists of neighbours", sum(map(len, neighbours.values())))
     pairs = ((node, other) for node, others in neighbours.items() for other in others)
     return np.fromiter(pairs, np.dtype((np.int32, 2))), len(neighbours)

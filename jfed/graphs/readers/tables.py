@@ -73,9 +73,10 @@ def read_tables(
     form = _frames.checked("read_tables", _cells.Format(None, None, None, 0, None, None)._replace(**options))
     roles = [name for name in (label, node, client, part) if name is not None]
     if both := [name for name in roles if name in leave_out]:
+        option = {part: "part", client: "client", node: "node", label: "label"}[both[0]]
         raise ValueError(
-            f"read_tables: the column {both[0]!r} is in leave_out=, but is also given as label=, node=, client= or "
-            "part=. Remove it from leave_out=."
+            f"read_tables: the column {both[0]!r} is in leave_out=, but is also given as {option}=. Remove it from "
+            "leave_out=."
         )
 
     as_text = [*words, *(name for name in roles if name != label)]
