@@ -238,13 +238,13 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
     ...     {"pixels": 0}["x"]
     Traceback (most recent call last):
     ...
-    ValueError: evaluate(examples with 'pixels'): metrics look up 'x', but the examples have no such key. ...
+    ValueError: evaluate(examples with 'pixels'): the metrics function looks up 'x', but the examples have no ...
     >>> pair = 0, 1
     >>> with leaf_names("evaluate", "metrics", pair):
     ...     pair["x"]
     Traceback (most recent call last):
     ...
-    ValueError: evaluate(examples of type tuple): metrics look up keys in the examples, so ... {"x": ..., "y": ...}.
+    ValueError: evaluate(examples of type tuple): the metrics function looks up keys in ... {"x": ..., "y": ...}.
     """
     before = BATCH.set(examples)
     try:
@@ -253,7 +253,7 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
         if error.obj is not examples or not isinstance(examples, Mapping) or not hasattr(np.ndarray, error.name or ""):
             raise
         raise ValueError(
-            f"{where}(examples with {', '.join(map(repr, examples))}): {function} get the batch as a dict, but this "
+            f"{where}(examples with {', '.join(map(repr, examples))}): the batch is a dict, but the {function} "
             'function treats it as an array, as model.apply does. Read the inputs with batch["x"], or use '
             "models.cross_entropy(model) and models.metrics(model)."
         ) from error
@@ -262,9 +262,9 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
         if not isinstance(examples, Mapping) or missing is None or missing in examples:
             raise
         raise ValueError(
-            f"{where}(examples with {', '.join(map(repr, examples))}): {function} look up {missing!r}, but the "
-            "examples have no such key. Rename a key of the examples. If the lookup is in params, check the keys of "
-            "params."
+            f"{where}(examples with {', '.join(map(repr, examples))}): the {function} function looks up {missing!r}, "
+            "but the examples have no such key. Rename a key of the examples. If the lookup is in params, check the "
+            "keys of params."
         ) from error
     except TypeError as error:
         is_array = hasattr(examples, "shape") and "string indexing" in str(error)
@@ -272,8 +272,8 @@ def leaf_names(where: str, function: str, examples: Any) -> Iterator[None]:
             raise
         kind = "array" if is_array else type(examples).__name__
         raise ValueError(
-            f"{where}(examples of type {kind}): {function} look up keys in the examples, so the examples must be a "
-            "dict; make them " + '{"x": ..., "y": ...}.'
+            f"{where}(examples of type {kind}): the {function} function looks up keys in the examples, so the "
+            "examples must be a dict; make them " + '{"x": ..., "y": ...}.'
         ) from error
     finally:
         BATCH.reset(before)

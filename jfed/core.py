@@ -317,10 +317,10 @@ def make_cohort(
     start, sizes = jnp.asarray(population.start), jnp.asarray(population.size)
     n, ids = sizes.shape[0], jnp.asarray(ids)
     if ids.ndim != 1 or 0 in (ids.size, n) or not jnp.issubdtype(ids.dtype, jnp.integer):
-        raise ValueError(
-            f"make_cohort(ids of shape {ids.shape} and dtype {ids.dtype}, population of {n}): ids must be a non-empty "
-            "1-D array of integers, and the population must have at least one client."
-        )
+        problem = "ids must be a non-empty 1-D array of integers, such as jnp.array([0, 3])"
+        if n == 0:
+            problem = "the population is empty. Pass one with at least one client"
+        raise ValueError(f"make_cohort(ids of shape {ids.shape} and dtype {ids.dtype}, population of {n}): {problem}.")
     ids = ids.astype(jnp.int32)
     real = (ids >= 0) & (ids < n)
     ids = jnp.where(real, ids, n)

@@ -75,9 +75,9 @@ def by_edge(topology: Any, traffic: Traffic, *, start: int = 0) -> dict[tuple[in
     edges = edges[None] if edges.ndim == 2 else edges
     if edges.shape[1:] != topology.source.shape[1:]:
         raise ValueError(
-            f"by_edge(topology={topology.name!r}): this topology has [neighbour slots, peers] = "
-            f"{list(topology.source.shape[1:])}, but the traffic was recorded for {list(edges.shape[1:])}. Pass the "
-            "topology that the method was run with."
+            f"by_edge(topology={topology.name!r}): this topology has {topology.source.shape[2]} peers with up to "
+            f"{topology.source.shape[1]} neighbours each, but the traffic was recorded for {edges.shape[-1]} peers "
+            f"with up to {edges.shape[-2]} neighbours each. Pass the topology that the method was run with."
         )
     found: dict[tuple[int, int], int] = {}
     for t, slots in enumerate(edges.astype(np.int64), start):

@@ -117,9 +117,9 @@ def with_features(forward: Callable, is_head: Callable[[str], bool], params: Tre
             break
     if len(found) != 1 or found[0].aval.shape[:1] != jax.tree.leaves(x)[0].shape[:1]:
         raise ValueError(
-            "This model does not end in one dense layer, so jfed cannot tell which values are its features. Name the "
-            "head, as in models.from_nnx(make, head='fc'), also with from_linen or from_torch, or build the model "
-            "with models.classifier."
+            "This model does not end in one dense layer, so jfed cannot tell which values are its features. Pass head= "
+            "to from_nnx, from_linen or from_torch, as in models.from_nnx(make, head='fc'), or build the model with "
+            "models.classifier."
         )
     jaxpr, constants = flat.jaxpr, dict(zip(flat.jaxpr.constvars, flat.consts, strict=True))
     both = programs.built(jaxpr.invars, jaxpr.eqns, [*found, *jaxpr.outvars], jaxpr, constants)

@@ -100,7 +100,7 @@ def check_not_traced(where: str, arguments: Tree) -> None:
     """Refuses a round in Python within a compiled or vectorised function."""
     if not _validate.is_concrete(arguments):
         raise ValueError(
-            f"{where}: this method's round runs in plain Python, but jax.jit, vmap, grad, run.sweep or a wrapper "
-            "around the method needs one compiled program. Run the method with run.compare, run.iterate or "
+            f"{where}: this method's round runs in plain Python, so it cannot run inside jax.jit, vmap, grad, "
+            "run.sweep or a wrapper that compiles it. Pass the unwrapped method to run.compare, run.iterate or "
             "run.scan_rounds, or rewrite it with algorithms.build."
         )

@@ -87,8 +87,8 @@ def check_examples(where: str, work: ClientWork, why: str) -> None:
     """Raises a `ValueError` if the noise of `work` protects single examples, which a method uses as `why` says."""
     if work.by_example:
         raise ValueError(
-            f"{where}(work): {why}, which DP-SGD does not protect. Use DP-SGD with plain FedAvg, or use user-level DP "
-            "instead of DP-SGD."
+            f"{where}(work): {where} cannot be combined with DP-SGD, because {why}, which DP-SGD does not protect. "
+            f"Train without DP-SGD, or use plain FedAvg without {where}."
         )
 
 
@@ -102,7 +102,7 @@ def check_messages(declaration: Declaration, sent: Sequence[Message]) -> None:
             messages.warn(
                 messages.NoPrivacyGuarantee,
                 f"{name}(work): {message.further_gradients}, which DP-SGD does not protect, so no epsilon holds",
-                "Use DP-SGD with plain FedAvg, or use user-level DP instead of DP-SGD",
+                "For a DP guarantee, use DP-SGD with plain FedAvg",
             )
         if has_noise(declaration) and _is_seen_singly(message):
             what = f"{name}(summed_as=...): clients send {message.name}, which the DP noise does not cover"

@@ -147,20 +147,22 @@ def two(where: str, y: Any) -> tuple[jax.Array, Any]:
     value = y.astype(np.float32)
     missing = unlabelled(value)
     wrong = ~missing & (value != 0) & (value != 1)
-    refuse(f"{where}(y)", y, wrong, 2)
+    refuse(f"{where}(y)", y, wrong, 2, is_binary=True)
     return _nan.where(wrong, jnp.nan, jnp.where(missing, 0.0, value)), missing
 
 
-def refuse(what: str, y: Any, wrong: Any, num_classes: int, rows: Any = None) -> None:
+def refuse(what: str, y: Any, wrong: Any, num_classes: int, rows: Any = None, *, is_binary: bool = False) -> None:
     """Raises a `ValueError` for the first `wrong` label, if it has a value; `rows` [E] gives the rows' numbers."""
     if not is_concrete(wrong) or not getattr(wrong, "is_fully_addressable", True) or not np.any(wrong):
         return
     place = tuple(np.argwhere(wrong)[0])
     aside = " (-1 aside, which marks padding)" if y.ndim >= 2 else ""
+    problem = f"is outside [0, {num_classes}){aside}; either raise the number of classes, or"
+    if is_binary:
+        problem = "is neither 0 nor 1, and only binary labels are supported here. Keep two classes, and"
     raise ValueError(
-        f"{what}: label {y[place]} at row {place[0] if rows is None else rows[place[0]]} is outside [0, "
-        f"{num_classes}){aside}; either raise the number of classes, or count classes from 0 with np.unique(y, "
-        f"return_inverse=True)[1]. Mark a missing label with {NO_LABEL}."
+        f"{what}: label {y[place]} at row {place[0] if rows is None else rows[place[0]]} {problem} count classes from "
+        f"0 with np.unique(y, return_inverse=True)[1]. Mark a missing label with {NO_LABEL}."
     )
 
 

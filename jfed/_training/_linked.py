@@ -91,6 +91,6 @@ def check_changeable(where: str, examples: Tree) -> None:
     """Refuses to change inputs that are only the numbers of nodes or graphs."""
     if store_of(examples) is not None:
         raise ValueError(
-            f"{where}: this option changes the inputs of single examples, but here the inputs lie in a graph, where "
-            "it cannot change them. Leave it out, or change the graph's `x` or `edges` before training."
+            f"{where}: this option changes each example's inputs, but the examples of a graph dataset are only indices "
+            "of nodes or graphs. Remove the option, or change the graph's `x` or `edges` before training."
         )

@@ -25,6 +25,15 @@ _OPTIMIZERS = "optimizer", "server", "inner", "outer", "dense_optimizer", "disti
 """The arguments whose transform must return a step."""
 
 
+def _example_for(name: str) -> str:
+    """What an error suggests for an argument that takes a transform."""
+    if name in _OPTIMIZERS:
+        return "an optax optimizer, such as optax.sgd(0.1)"
+    if name == "aggregator":
+        return "an aggregation rule, such as aggregate.median()"
+    return "a compressor, such as compress.top_k(0.01)"
+
+
 def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformationExtraArgs:
     """An optax transformation that may be called with extra arguments; of `optax.MultiSteps`, its own.
 
@@ -45,7 +54,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
         )
     if not all(callable(getattr(given, name, None)) for name in ("init", "update")):  # as optax looks at it
         shown = f"<function {given.__name__}>" if hasattr(given, "__name__") else repr(given)
-        raise ValueError(f"{where}({name}={shown}): give an optax optimizer, such as optax.sgd(0.1).")
+        raise ValueError(f"{where}({name}={shown}): this is not an optax transform; give {_example_for(name)}.")
     optimizer = optax.with_extra_args_support(given)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
@@ -56,8 +65,8 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
                 raise
             given = ", ".join(["a gradient", *extra_args])
             raise ValueError(
-                f"{where}({name}): it needs other arguments than {given}, which are all that jfed passes to its "
-                f"update ({error}). Use another optimizer, such as optax.sgd(0.1) or optax.adam(0.001)."
+                f"{where}({name}): its update function needs arguments that jfed does not pass ({error}). jfed passes "
+                f"only {given}. Use {_example_for(name)}, that needs nothing else."
             ) from error
         if not isinstance(returned, tuple | list) or len(returned) != 2:
             raise ValueError(
@@ -118,8 +127,8 @@ def check_precision(trained: Tree) -> None:
             messages.DoubtfulTraining,
             "training in half precision: steps below about 1/256 of a parameter in bfloat16, or 1/2048 in float16, "
             "are rounded away",
-            "Start from float32 parameters, jfed.tree.wide(params), and compute in 16 bits by "
-            "models.mixed_precision(model), or train models.lora of a pretrained model",
+            "Convert the parameters to float32 with jfed.tree.wide(params), and use models.mixed_precision(model) to "
+            "compute in 16 bits. For a pretrained model, you can instead train with models.lora",
         )
 
 

@@ -51,7 +51,7 @@ def refuse(where: str, work: ClientWork) -> None:
 def cannot_keep(where: str) -> str:
     """The error of something that starts the client optimizer anew, or does not use it."""
     return (
-        f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Give it "
+        f"keep_optimizer=True: {where} cannot keep the state of a client's optimizer between rounds. Set "
         "keep_optimizer=False, or use another method, such as fedavg."
     )
 

@@ -84,7 +84,7 @@ def of_loss(loss: Loss) -> Gradient:
 
             def total(params: Tree) -> tuple[jax.Array, jax.Array, _terms.Terms]:
                 of_work: dict[str, Any] = {}
-                with _validate.leaf_names("local training", "losses", examples):
+                with _validate.leaf_names("local training", "loss", examples):
                     if objective is not None:
                         trained = [params]
                         plain = _without_terms(loss_once, trained, of_work)
@@ -133,14 +133,19 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Totals [B], and counts [B] that are 0 where no example is real."""
     two = isinstance(returned, tuple) and len(returned) == 2
     values, count = returned if two else (returned, real)
-    shapes = [getattr(x, "shape", type(x).__name__) for x in (values, count)]
+    shapes: list[Any] = [getattr(x, "shape", type(x).__name__) for x in (values, count)]
     if shapes != [real.shape] * 2:
-        found = f"a pair of {shapes[0]} and {shapes[1]}" if two else f"shape {shapes[0]}"
+        first, second = (f"an array of shape {one}" if isinstance(one, tuple) else f"a {one}" for one in shapes)
+        found = f"a pair ({first}, {second})" if two else first
         cure = {(): "leave out the mean over the batch", (*real.shape, 1): "drop the last axis with [:, 0]"}.get(
             shapes[0],
             "average over all axes but the batch, reshape labels that broadcast against the predictions, and return "
             "nothing else",
         )
+        if isinstance(shapes[0], str):
+            cure = "return the losses as one array"
+        elif shapes[0] == real.shape:
+            cure = "return only the losses, or a pair (total, count) in which both arrays have that shape"
         raise ValueError(
             f"loss returned {found} for a batch of {real.shape[0]}, but it must return one value per example, shape "
             f"{real.shape}. In the loss function, {cure}."

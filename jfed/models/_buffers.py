@@ -85,7 +85,7 @@ class Constants:
         for path, result in zip(paths, program.outvars, strict=False):
             if draws_for([result]) & of_params:
                 raise ValueError(
-                    f"{self._where}: {_name(path)} is made of the first value of a parameter, and would not be "
+                    f"{self._where}: {_name(path)} is computed from the initial value of a parameter, and would not be "
                     f"updated when that parameter is trained. Compute {_name(path)} in __call__, or store it in "
                     f"{self._place}."
                 )

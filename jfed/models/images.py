@@ -155,7 +155,7 @@ def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], poo
         cure = f"write x.reshape{(-1, *image_shape)}"
     else:
         cure = "build a model for your image size, such as lenet_gn(image_shape=(height, width, channels))"
-    raise ValueError(f"conv_net(x of shape {shape}): the model takes images of shape {tuple(image_shape)}; {cure}.")
+    raise ValueError(f"x of shape {shape}: this CNN takes images of shape {tuple(image_shape)}; {cure}.")
 
 
 def _mlp(params: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:

@@ -124,8 +124,8 @@ def head_path(model: Model) -> str:
     path = _marks.of(model.apply).head
     if path is None:
         raise ValueError(
-            "This model does not say which layer is its head (the final classification layer). Name that layer, as in "
-            "models.from_nnx(make, head='fc'), also with from_linen or from_torch, or build the model with "
+            "This model does not say which layer is its head (the final classification layer). Pass head= to from_nnx, "
+            "from_linen or from_torch, as in models.from_nnx(make, head='fc'), or build the model with "
             "models.classifier."
         )
     return path

@@ -35,6 +35,8 @@ Selection = str | Sequence[str] | Callable[[str], bool]
 Arrays = dict[str, Any]  # by path
 
 _PARTS: "weakref.WeakSet[Part]" = weakref.WeakSet()
+_LOAD_ONE = "Load one with models.pretrained(name)"
+_OR_LORA = f"{_LOAD_ONE}, or use models.lora, which also works on other models"
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -289,7 +291,7 @@ def soft_prompt(model: Pretrained, params: Tree, *, length: int = 16, trains: Se
       A `Part`, a model whose parameters are the prompt and those that `trains` selects.
     """
     _validate.at_least_one("soft_prompt", "length", length, "16 is usual")
-    width = _published_model("soft_prompt", model).architecture.width
+    width = _published_model("soft_prompt", model, _OR_LORA).architecture.width
 
     def init(key: jax.Array) -> Arrays:
         if model.architecture.side:
@@ -316,7 +318,7 @@ def adapters(model: Pretrained, params: Tree, *, size: int = 16, trains: Selecti
       A `Part`, a model whose parameters are the adapters and those that `trains` selects.
     """
     _validate.at_least_one("adapters", "size", size, "16 to 64 are usual")
-    architecture = _published_model("adapters", model).architecture
+    architecture = _published_model("adapters", model, _OR_LORA).architecture
     places = [f"{block}/adapter_{branch}" for block in block_names(architecture) for branch in ("attention", "mlp")]
 
     def init(key: jax.Array) -> Arrays:
@@ -371,10 +373,15 @@ def together(**parts: Part) -> Part:
     ['own', 'shared']
     """
     first = next(iter(parts.values()), None)
-    if first is None or any(not isinstance(part, Part) or part.model is not first.model for part in parts.values()):
+    if first is None or not all(isinstance(part, Part) for part in parts.values()):
         raise ValueError(
-            "together(...): the arguments must be PEFT modules of the same base model. Pass each by keyword, as in "
+            "together(...): the arguments must be one or more PEFT modules. Pass each by keyword, as in "
             "together(shared=models.lora(model, params), ...)."
+        )
+    if any(part.model is not first.model for part in parts.values()):
+        raise ValueError(
+            "together(...): these PEFT modules were built from different model objects. Load the base model once, and "
+            "build every PEFT module from that same object."
         )
     trains = [path for part in parts.values() for path in part.trains]
     if twice := [path for path in trains if trains.count(path) > 1]:
@@ -397,11 +404,11 @@ def together(**parts: Part) -> Part:
     return Part(init, first.model, first.frozen, into, tuple(trains), in_model)
 
 
-def published(where: str, model: Any) -> tuple[Pretrained, Callable[[Tree], Tree]]:
+def published(where: str, model: Any, fix: str = _LOAD_ONE) -> tuple[Pretrained, Callable[[Tree], Tree]]:
     """The published model that `model` is or is a part of, and a function from the params of `model` to its own."""
     if isinstance(model, Part):
-        return _published_model(where, model.model), lambda params: model.into(model.frozen, params)
-    return _published_model(where, model), lambda params: params
+        return _published_model(where, model.model, fix), lambda params: model.into(model.frozen, params)
+    return _published_model(where, model, fix), lambda params: params
 
 
 def are_trained(shapes: dict[str, tuple[int, ...]]) -> bool:
@@ -415,11 +422,10 @@ def frozen_paths() -> dict[int, str]:
     return {id(x): path for part in list(_PARTS) for path, x in tree.by_path(part.frozen).items()}
 
 
-def _published_model(where: str, model: Any) -> Pretrained:
+def _published_model(where: str, model: Any, fix: str) -> Pretrained:
     if not isinstance(model, Pretrained):
         raise ValueError(
-            f"{where}(model={type(model).__name__}): {where} works only on a pretrained transformer. Load one with "
-            "models.pretrained(name)."
+            f"{where}(model={type(model).__name__}): {where} works only on a pretrained transformer. {fix}."
         )
     return model
 
@@ -431,7 +437,10 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
     if getattr(model, "new", ()) and (paths or trains is None):
         paths = [path for path in arrays if path in paths or path.startswith("head/")]
     if packed := [path for path in paths if _quantised.is_quantised(arrays[path])]:
-        raise ValueError(f"{where}(trains): it selects {packed[0]} for training, but {_quantised.FROZEN}")
+        raise ValueError(
+            f"{where}(trains): it selects {packed[0]}, but quantised matrices are frozen. Leave this matrix out of "
+            "`trains`, or load the model without bits=."
+        )
     shapes = jax.tree.map(jnp.shape, jax.eval_shape(init, jax.random.key(0)) | {path: arrays[path] for path in paths})
     _closures.warn_of_copies(where, params)
 
@@ -443,17 +452,24 @@ def _part(where: str, model: Any, params: Tree, init: Callable, into: Callable, 
         given = tree.by_path(params)
         found = {path: jnp.shape(x) for path, x in given.items() if not path.endswith("/added")}
         if found != shapes:
-            path = min(found.items() ^ shapes.items())[0]
-            raise ValueError(
-                f"{where}(...): {path} has the shape {found.get(path)} in the params, but this PEFT module expects "
-                f"{shapes.get(path)} (None means absent). Pass params from a PEFT module that was built with the same "
-                "settings."
-            )
+            raise ValueError(f"{where}(...): {_misfit(found, shapes)}.")
         whole = _changed(whole, {path: given.pop(path) for path in paths}, lambda old, new: new.astype(old.dtype))
         return into(whole, given)
 
     frozen = jax.tree.map(lambda x: x if isinstance(x, _unread.Unread) else jnp.asarray(x), params)
     return Part(init_fn, model, frozen, into_fn, tuple(paths))
+
+
+def _misfit(found: dict[str, tuple[int, ...]], expected: dict[str, tuple[int, ...]]) -> str:
+    """Names the first path at which the shapes of some params differ from those of a part, and the fix."""
+    path = min(found.items() ^ expected.items())[0]
+    if path not in found:
+        problem = f"the params lack {path}, which this PEFT module trains"
+    elif path not in expected:
+        problem = f"the params contain {path}, which this PEFT module does not train"
+    else:
+        problem = f"{path} has the shape {found[path]} in the params, but this PEFT module expects {expected[path]}"
+    return f"{problem}. Pass the PEFT module's own params, from its init or from training it with the same settings"
 
 
 def _checked(where: str, model: Any, params: Tree) -> Arrays:
@@ -479,8 +495,9 @@ def _selected(where: str, argument: str, arrays: Arrays, selection: Selection) -
     found = {name: [path for path in arrays if f"/{name}/" in f"/{path}/"] for name in _validate.listed(selection)}
     if unknown := [name for name, paths in found.items() if not paths]:
         names = ", ".join(sorted({name for path in arrays for name in path.split("/")}))
+        what = "matrix that LoRA can adapt" if argument == "at" else "parameter"
         raise ValueError(
-            f"{where}({argument}={unknown[0]!r}): no parameter path contains this name. Choose among {names:.400}."
+            f"{where}({argument}={unknown[0]!r}): no {what} has this name in its path. Choose among {names:.400}."
         )
     return [path for path in arrays if any(path in paths for paths in found.values())]
 

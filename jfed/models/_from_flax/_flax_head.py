@@ -83,8 +83,8 @@ def watched_in_linen(head: str | None) -> Iterator[None]:
         if context.method_name == "__call__" and layer.scope is not None and "/".join(layer.path) == head:
             if not layer.is_mutable_collection(COLLECTION):
                 raise ValueError(
-                    f"head={head!r}: this layer runs inside flax's vmap or scan, which its input features cannot "
-                    "leave. Wrap the vmap or scan in a plain module, and name that module as the head."
+                    f"head={head!r}: this layer runs inside flax's vmap or scan, where jfed cannot read its input "
+                    "features. Wrap the vmap or scan in a plain module, and name that module as the head."
                 )
             layer.put_variable(COLLECTION, COLLECTION, (*args, *rest.values())[0])
         return call(*args, **rest)

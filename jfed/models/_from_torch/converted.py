@@ -185,7 +185,10 @@ class Converted:
         try:
             module.load_state_dict(_torch.unwrapped(state, module.state_dict().keys()))
         except RuntimeError as error:
-            raise ValueError(f"from_state_dict: {' '.join(str(error).split()):.400}") from None
+            raise ValueError(
+                "from_state_dict: the state dict does not fit the module. Pass the state dict of a module with the "
+                f"same layers and sizes. PyTorch reports: {' '.join(str(error).split()):.400}"
+            ) from None
         arrays = {name: _torch.array(x) for name, x in exporting.tensors_of(module).items()}
         for name, x in self._fixed.items():
             if name not in self._training.counters and x.tobytes() != arrays[name].tobytes():
@@ -226,9 +229,11 @@ class Converted:
         for name, x in self._own.items():
             shape = getattr(found.get(_path(name)), "shape", None)
             if shape != tuple(x.shape):
+                problem = f"{name} has the shape {shape} in the params, but {tuple(x.shape)} in the PyTorch module"
+                if shape is None:
+                    problem = f"The params lack {name}, which the PyTorch module needs"
                 raise ValueError(
-                    f"{name} has the shape {shape} in the params (None means absent), but {tuple(x.shape)} in the "
-                    "PyTorch module. Pass params that belong to this model, such as method.params(state) or "
+                    f"{problem}. Pass params that belong to this model, such as method.params(state) or "
                     "models.from_state_dict(model, state_dict)."
                 )
         return {name: found[_path(name)] for name in self._own}
@@ -431,9 +436,10 @@ class Converted:
             list(tree.by_path(one)) for one in (calling.plain(x), self._structure.unflatten(self._example))
         )
         if given != wanted and (len(given), len(wanted)) != (1, 1):
+            now, before = ("a single array" if len(paths) == 1 else f"the inputs {paths}" for paths in (given, wanted))
             raise ValueError(
-                f"The PyTorch model gets the inputs {given}, but the example given to from_torch had the inputs "
-                f"{wanted}. Pass inputs with the same structure as the example."
+                f"The PyTorch model gets {now}, but the example given to from_torch had {before}. Pass inputs with the "
+                "same structure as the example."
             )
         return list(map(self._input, leaves, self._example))
 

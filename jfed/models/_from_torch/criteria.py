@@ -28,10 +28,15 @@ def per_example(given: Any, converted: Converted | None) -> Callable[[jax.Array,
     given = next((kind() for function, kind in _OF_CLASSES.items() if given is function), given)
     is_of_classes = type(given) in _OF_CLASSES.values()
     is_module = isinstance(given, torch.nn.Module)
-    if isinstance(given, type) or not callable(given) or (is_module and list(given.parameters())):
+    if isinstance(given, type) or not callable(given):
         raise ValueError(
             "torch_loss(criterion): the criterion must be an instance such as nn.CrossEntropyLoss(), or a function of "
-            "predictions and labels. If it has trainable parameters, move them into the model."
+            "predictions and labels."
+        )
+    if is_module and list(given.parameters()):
+        raise ValueError(
+            "torch_loss(criterion): the criterion has parameters, but jfed trains only those of the model. Move them "
+            "into the model, or store them as buffers if they stay fixed."
         )
     criterion = _Criterion(initial.copied(given) if is_module else given)
 
@@ -102,7 +107,8 @@ class _Criterion:
                     return self._exported(tensors, copies, summed)
                 except lines.NotConverted as error:
                     errors.append(error)
-        raise ValueError(f"torch_loss(criterion): {str(errors[0]).removeprefix('from_torch: ')}") from errors[0]
+        problem = str(errors[0]).removeprefix("from_torch: ").replace("the module", "the criterion", 1)
+        raise ValueError(f"torch_loss(criterion): {problem}") from errors[0]
 
     def _exported(self, tensors: list[torch.Tensor], copies: int, summed: bool) -> _Exported:
         is_module = isinstance(self._function, torch.nn.Module)
@@ -118,9 +124,10 @@ class _Criterion:
         whole, *each = (probe.forward(module, call, batch)[0] for batch in (tensors, *singles))
         exported = graph.Graph(exporting.Caller(module, call), singles[0], TABLE)
         if exported.updates or exported.draws:
+            effect = "changes a buffer" if exported.updates else "draws random numbers"
             raise ValueError(
-                "torch_loss: the criterion changes a buffer or draws random numbers, which only the model may do. "
-                "Move that code into the model's forward."
+                f"torch_loss: the criterion {effect}, which only the model may do. Move that code into the model's "
+                "forward."
             )
         tolerance = max(1e-5, 4 * torch.finfo(whole.dtype).eps)
         if not summed and not torch.isclose(torch.stack(each).mean(), whole, rtol=tolerance):

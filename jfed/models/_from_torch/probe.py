@@ -90,8 +90,7 @@ def forward(module: torch.nn.Module, call: Callable, tensors: Sequence[torch.Ten
             shapes = " and ".join(f"{_torch.numpy_dtype(x.dtype)}{list(x.shape)}" for x in tensors)
             what = f"the module fails in PyTorch for inputs {shapes} ({lines.first_line(error)})"
             raise lines.refusal(
-                f"{what}. Check that the example given to from_torch and your data have the shapes and dtypes that "
-                "forward expects",
+                f"{what}. Give your data, and the example in from_torch, the shapes and dtypes that this code expects",
                 lines.of_error(error),
             ) from error
         watched.check_draws()

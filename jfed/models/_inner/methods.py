@@ -44,8 +44,9 @@ def call(model: Any, params: Tree, request: Request, key: jax.Array | None, real
     function = _marks.of(model.apply).call
     if function is None:
         raise ValueError(
-            f"call({request.name!r}): this model has no methods to call, or its `apply` was wrapped and the call "
-            "would bypass the wrapper. Use call on an unwrapped model from models.from_nnx, from_linen or from_torch."
+            f"call({request.name!r}): jfed cannot reach the methods and layers of this model. Use a model from "
+            "models.from_nnx, from_linen or from_torch, and do not wrap its `apply`, since a call would bypass the "
+            "wrapper."
         )
     arguments = [] if request.function else jax.tree.leaves(request.args)
     if any(getattr(x, "dtype", None) == jnp.uint8 and x.ndim > 2 for x in arguments):

@@ -135,9 +135,9 @@ def _check_losses(jaxpr: Jaxpr, *, is_open: bool) -> None:
     for eqn in jaxpr.eqns:
         if _is_label(eqn, labels.Loss) and (not is_open or eqn.params["tag"].is_transformed):
             raise ValueError(
-                "A model that sows an auxiliary loss is applied inside a scan, cond, vmap or derivative, which the "
-                "loss cannot leave. Call models.with_auxiliary_loss(model.apply) at that place instead, and add the "
-                "loss that it returns to your own."
+                "A model that sows an auxiliary loss is applied inside a scan, cond, vmap or derivative, where jfed "
+                "cannot collect that loss. Call models.with_auxiliary_loss(model.apply) at that place instead, and add "
+                "the loss that it returns to your own."
             )
         for body in bodies.inner(eqn):
             _check_losses(body, is_open=is_open and _is_call(eqn))

@@ -72,12 +72,14 @@ def prepared(where: str, architecture: Architecture, settings: Settings, side: i
                 "argument."
             )
         return architecture
+    source = f"pretrained(side={side})"
     if side is None:
         side = _side(where, settings) or architecture.side
+        source = f"{where}, whose files set an image size of {side}"
     if not _validate.is_whole(side, 1) or side % architecture.patch:
         raise ValueError(
-            f"pretrained(side={side}): the image size must be a positive multiple of the model's patch size, which is "
-            f"{architecture.patch} pixels."
+            f"{source}: the image size must be a positive multiple of the model's patch size, which is "
+            f"{architecture.patch} pixels. Pass such a multiple as side=."
         )
     mean, deviation = normalisation(settings)
     return architecture._replace(side=side, mean=mean, deviation=deviation)

@@ -138,6 +138,7 @@ def _problem(steps: Steps) -> str | None:
     if not unknown:
         return None
     return (
-        f"jfed does not support the step {unknown[0]!r} of this sentence encoder, so it cannot compute embeddings. "
-        "Use model.hidden(params, x) for the hidden states, or load the model with classes= to train a classifier."
+        f"jfed cannot run the step {unknown[0]!r} of this sentence encoder, so it cannot compute embeddings. If a "
+        "file is missing or damaged, download the model again. Otherwise use model.hidden(params, x), or load the "
+        "model with classes= to train a classifier."
     )

@@ -169,7 +169,7 @@ def check_length(architecture: Architecture, length: int) -> None:
     if length > architecture.context:
         raise ValueError(
             f"a text of {length} tokens: this model takes at most {architecture.context} tokens, including any soft "
-            "prompt and generated tokens. Shorten the text."
+            "prompt and generated tokens. Shorten the text or, when generating, ask for fewer new tokens."
         )
 
 

@@ -177,10 +177,10 @@ def complete(
     answer = tokenizer.template is not None if answer is None else answer
     if (tools or chat_template_kwargs) and not (answer and tokenizer.template):
         name = "tools" if tools else "chat_template_kwargs"
-        raise ValueError(
-            f"complete({name}=...): this argument is used only by a chat template, and none is applied here. Use a "
-            "chat model whose tokenizer has a template, and pass answer=True."
-        )
+        problem = "this tokenizer has none. Use a chat model and its tokenizer"
+        if tokenizer.template:
+            problem = "answer=False turns the template off. Pass answer=True"
+        raise ValueError(f"complete({name}=...): this argument needs a chat template, but {problem}, or remove {name}.")
     if chat_template_kwargs:
         tokenizer = tokenizer.with_variables(**chat_template_kwargs)
     prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.prefix(text) for text in texts]

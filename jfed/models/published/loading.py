@@ -267,9 +267,10 @@ def pretrained(
     preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
         if bits or new_head != "classes":
+            argument = "bits" if bits else "head"
             raise ValueError(
-                f"{where}: the arguments bits and head apply only to transformers, but this model is a ResNet. Remove "
-                "both arguments."
+                f"{where}: the argument {argument}= applies only to transformers, but this model is a ResNet. Remove "
+                "the argument."
             )
         if mesh is not None:
             raise ValueError(

@@ -39,6 +39,7 @@ from jfed.models.published.loading import Pretrained
 
 _SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_config.json")
 _ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
+_SAVE_OTHERS = "Save the parameters of any other model with jfed.checkpoint.save(folder, step, params)"
 
 
 class _Joint(NamedTuple):
@@ -86,7 +87,7 @@ def save_pretrained(
       ValueError: for soft prompts and adapters, for which the pretrained model has no place.
     """
     where, target = "save_pretrained", _files.located(folder)
-    base, whole = published(where, model)
+    base, whole = published(where, model, _SAVE_OTHERS)
     if dtype not in (None, jnp.float32, jnp.bfloat16, "float32", "bfloat16"):
         raise ValueError(f"{where}(dtype={dtype!r}): dtype must be jnp.float32 or jnp.bfloat16.")
     if base.folder is not None and target.resolve() == base.folder.resolve():
@@ -153,7 +154,7 @@ def save_adapter(
       ValueError: if more than factors and such a head has changed; `save_pretrained` writes those models.
     """
     where, target = "save_adapter", _files.located(folder)
-    base, whole = published(where, model)
+    base, whole = published(where, model, _SAVE_OTHERS)
     if base.folder is None:
         raise ValueError(
             f"{where}(model): the base model was not loaded from files, so PEFT would have no base weights for the "

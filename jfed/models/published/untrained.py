@@ -63,7 +63,7 @@ def from_config(
         )
     shapes = _shapes(where, settings, architecture)
     deviation = settings.get("initializer_range", 0.02)
-    _validate.positive(where, "initializer_range", deviation, "0.02 is usual")
+    _validate.positive("from_config", "initializer_range", deviation, "set it in the config, where 0.02 is usual")
     of_ends = deviation / math.sqrt(2 * architecture.layers) if settings["model_type"] == "gpt2" else deviation
 
     def drawn(key: jax.Array, path: str) -> jax.Array:
@@ -103,7 +103,7 @@ def _shapes(where: str, config: Config, architecture: Architecture) -> dict[str,
     vocabulary: Any = config.get("vocab_size", 50257 if is_gpt2 else None)
     hidden: Any = config.get("n_inner") or 4 * architecture.width if is_gpt2 else config.get("intermediate_size")
     for name, size in (("vocab_size", vocabulary), ("n_inner" if is_gpt2 else "intermediate_size", hidden)):
-        _validate.at_least_one(where, name, size, "set it in the config")
+        _validate.at_least_one("from_config", name, size, "set it in the config")
     places = kinds.tensors(kind, architecture)
     if config.get("tie_word_embeddings", kind.tied):
         del places[_weights.HEAD_TABLE]

@@ -87,7 +87,7 @@ def pixels(where: str, x: jax.Array, image_shape: ImageShape, dtype: Any, *, any
     fits = x.ndim == 4 and x.shape[3] == image_shape[2] and (any_side or x.shape[1:] == image_shape)
     if fits:
         return jnp.asarray(x / 255 if x.dtype == jnp.uint8 else x, dtype)
-    if x.shape[1:] == (image_shape[2], *image_shape[:2]):
+    if x.ndim == 4 and x.shape[1] == image_shape[2] and (any_side or x.shape[2:] == image_shape[:2]):
         cure = "put channels last with x.transpose(0, 2, 3, 1)"
     elif x.ndim == 4:
         cure = f"for your images, build the model with image_shape={x.shape[1:]}"
