@@ -145,10 +145,9 @@ def check_like_model(where: str, seen: Round, cure: str) -> Tree:
     model = tree.trained(seen.params)
     shapes = jax.tree.map(lambda x: x.shape[1:], seen.stack)
     if seen.params is None or shapes != jax.tree.map(jnp.shape, model):
-        found = (
-            "its update was given no params"
-            if seen.params is None
-            else "the messages have different shapes than the model"
-        )
+        if seen.params is None:
+            found, cure = "its update was given no params", "pass the model, as in update(messages, state, params, ...)"
+        else:
+            found = "the messages have different shapes than the model"
         raise ValueError(f"{where}: this aggregator compares messages with the global model, but {found}; {cure}.")
     return model

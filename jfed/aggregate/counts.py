@@ -51,7 +51,7 @@ def counting(
     """
     if not is_filter(aggregator):
         raise ValueError(
-            "counting(aggregator): this aggregator leaves out no whole message, so there are no rejected clients to "
+            "counting(aggregator): this aggregator never rejects a whole message, so there are no rejected clients to "
             "count. Use it without `counting`, or use an aggregator that rejects clients, such as multi_krum."
         )
     inner = optax.with_extra_args_support(aggregator)
@@ -82,7 +82,7 @@ def shares_left_out(state: Tree) -> dict[str, jax.Array]:
     found = _optimizer.nodes(state, Counts)
     if not found:
         raise ValueError(
-            "shares_left_out(state): the state holds no counts of rejected clients. Train the method with "
+            "shares_left_out(state): the state contains no counts of rejected clients. Train the method with "
             "aggregator=aggregate.counting(...)."
         )
     honest, malicious = found[0].left_out / found[0].received

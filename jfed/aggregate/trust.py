@@ -61,11 +61,7 @@ def fltrust(work: ClientWork, examples: Tree, *, steps: int | None = None) -> op
         work = work._replace(steps=lambda size: jnp.full_like(size, steps))
 
     def decide(seen: Round, state: Tree) -> Decision:
-        check_like_model(
-            "fltrust",
-            seen,
-            "pass the model as params, and use a method whose clients send only their update, such as fedavg",
-        )
+        check_like_model("fltrust", seen, "use a method whose clients send only their update, such as fedavg")
         params, root = jax.tree.map(jnp.asarray, (seen.params, examples))
         shared = Shared(params, root, seen.key_for("fltrust"), jnp.asarray(seen.round, jnp.int32))
         own = tree.wide(tree.trained(_server_update(work, shared)))

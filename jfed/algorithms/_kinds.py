@@ -113,9 +113,12 @@ def together(metrics: list[dict]) -> dict:
 
 
 def check(
-    where: str, kinds: Sequence[Kind], kind_of, public: jax.Array, size: int, epochs: int, batch: int
+    where: str, kinds: Sequence[Kind], kind_of, public: jax.Array, size: int, epochs: int, batch: int, *, phase: str
 ) -> np.ndarray:
-    """The kinds [N] of the clients, as numpy; a `ValueError` if a setting of `where` cannot be."""
+    """The kinds [N] of the clients, as numpy; a `ValueError` if a setting of `where` cannot be.
+
+    `where` calls `epochs` and `batch` "<phase>_epochs" and "<phase>_batch".
+    """
     kind_of, count = np.asarray(kind_of), len(kinds)
     if kind_of.ndim != 1 or not np.issubdtype(kind_of.dtype, np.integer) or set(kind_of.tolist()) != set(range(count)):
         raise ValueError(
@@ -123,11 +126,16 @@ def check(
             f"architecture, an integer from 0 to {count - 1}. Use each index for at least one client."
         )
     _validate.at_least_one(where, "public_size", size, "5000 is usual")
-    _validate.at_least_one(where, "batch", batch, "64 is usual")
-    _validate.whole_number(where, "epochs", epochs, "it counts passes over the public examples")
-    if size > public.shape[0] or size % batch:
+    _validate.at_least_one(where, f"{phase}_batch", batch, "64 is usual")
+    _validate.whole_number(where, f"{phase}_epochs", epochs, "it counts passes over the public examples")
+    if size > public.shape[0]:
         raise ValueError(
-            f"{where}(public_size={size}): it must be at most the {public.shape[0]} public examples, and a multiple of "
-            f"the batch size, {batch}. Change public_size or batch."
+            f"{where}(public_size={size}): it must be at most the {public.shape[0]} public examples. Lower "
+            "public_size, or pass more public examples."
+        )
+    if size % batch:
+        raise ValueError(
+            f"{where}(public_size={size}): it must be a multiple of the batch size, {batch}. Change public_size or "
+            f"{phase}_batch."
         )
     return kind_of

@@ -45,6 +45,11 @@ def specialised(
     """
     options = {name: x for name, x in options.items() if name != "server" or x is not None}
     for name in sorted(own.keys() & options.keys()):
+        if own[name] is None and name != "server":
+            raise ValueError(
+                f"{where}({name}=...): the update rule of {where} does not work with this option; leave it out, or use "
+                "another method, such as fedavg."
+            )
         cure = "leave it out, or build your own variant with federated(work, ...)"
         if name == "server":
             cure = (
@@ -130,7 +135,7 @@ def optimizer_of(where: str, work: ClientWork) -> optax.GradientTransformationEx
 
 def whole_of(where: str, work: ClientWork) -> Callable:
     """`(shared, client, params) -> Sums` over all examples of a client."""
-    check_examples(where, work, "it looks at all examples of a client at once")
+    check_examples(where, work, "this method uses all examples of a client at once")
     if work.whole is None:
         raise ValueError(
             f"{where}(work): this method needs the loss over all examples of a client, but the work has no `whole` "

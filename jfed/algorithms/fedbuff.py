@@ -226,10 +226,11 @@ def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation |
             "For real secure aggregation, deploy a synchronous method, such as fedavg",
         )
     if protection.fewest > buffer:
+        prefix = where if where == "fedasync" else f"{where}(buffer={buffer})"  # FedAsync has no such argument
         raise ValueError(
-            f"{where}(buffer={buffer}): the secure sum needs at least {protection.fewest} updates, so every buffer "
-            f"would be discarded. Use fedbuff with buffer={protection.fewest} and a concurrency above that, or give it "
-            "secure_sum=none."
+            f"{prefix}: the secure sum needs at least {protection.fewest} updates, but each server step uses only "
+            f"{buffer}, so all updates would be discarded. Use fedbuff with buffer={protection.fewest} and a "
+            "concurrency above that, or give it secure_sum=none."
         )
     return summed_as
 

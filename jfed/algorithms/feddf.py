@@ -61,7 +61,7 @@ def feddf(
       **options: `uplink`, `client_map` and `num_clients` of `federated`.
     """
     public = jnp.asarray(public)
-    kind_of = check("feddf", kinds, kind_of, public, public_size, distill_epochs, distill_batch)
+    kind_of = check("feddf", kinds, kind_of, public, public_size, distill_epochs, distill_batch, phase="distill")
     distill = _optimizer.transform_of("feddf", "distill", distill)
 
     def own(kind: Kind) -> Algorithm:

@@ -163,9 +163,11 @@ def _combination(
             "jfed.aggregate, such as aggregate.median()."
         )
     if aggregator is not None and (summed_as is not None or normalise_by is not None):
+        others = {"summed_as": summed_as, "normalise_by": normalise_by}
+        given = " and ".join(name for name, value in others.items() if value is not None)
         raise ValueError(
-            "federated(aggregator=...): an aggregator sees every client's message, but summed_as and normalise_by work "
-            "on the sum of messages. Either leave out summed_as and normalise_by, or leave out the aggregator."
+            f"federated(aggregator=...): an aggregator sees every client's message, but with {given} the server uses "
+            f"only their sum. Either leave out {given}, or leave out the aggregator."
         )
     if isinstance(aggregator, Combination):
         return aggregator

@@ -56,7 +56,7 @@ def fedmd(
     arguments are those of `feddf`, with `digest` for `distill`; the only other option is `client_map`.
     """
     public = jnp.asarray(public)
-    kind_of = check("fedmd", kinds, kind_of, public, public_size, digest_epochs, digest_batch)
+    kind_of = check("fedmd", kinds, kind_of, public, public_size, digest_epochs, digest_batch, phase="digest")
     _validate.positive(
         "fedmd",
         "smoothing",

@@ -83,12 +83,15 @@ def _partially_local(
         shared, own = split(jax.tree.map(jnp.asarray, params))
         if not jax.tree.leaves(shared) or not jax.tree.leaves(own):
             names = [tree.name_of(path) for path, _ in jax.tree.leaves_with_path(params)]
-            lacks_norms = where == "fedbn" and not jax.tree.leaves(own)
+            if where == "fedbn" and not jax.tree.leaves(own):
+                raise ValueError(
+                    "fedbn: FedBN needs a model with normalisation layers, but `is_local` finds none among the "
+                    f"parameters {names}. Use a model with such layers, or pass an `is_local` that returns True for "
+                    "their paths."
+                )
             raise ValueError(
                 f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}. Make it return "
                 "True for the parameters that stay local and False for the shared ones, with at least one of each."
-                + " FedBN needs a model with normalisation layers."
-                * lacks_norms
             )
         if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
             messages.warn(

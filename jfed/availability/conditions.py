@@ -54,8 +54,9 @@ def available(cohort_size: int, is_available: Condition, *, steps: Callable[[jax
         ready = is_available(condition_key, jnp.arange(n, dtype=jnp.int32), t)
         if jnp.shape(ready) != (n,) or ready.dtype != bool:
             raise ValueError(
-                f"available(is_available): it returned an array of shape {jnp.shape(ready)} for {n} clients. Return a "
-                f"boolean array of shape ({n},), with one entry for each client."
+                f"available(is_available): it returned an array of shape {jnp.shape(ready)} and dtype "
+                f"{getattr(ready, 'dtype', type(ready).__name__)} for {n} clients. Return a boolean array of shape "
+                f"({n},), with one entry for each client."
             )
         ready &= population.size > 0
         # The lowest draws are a uniform choice.

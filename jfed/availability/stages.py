@@ -43,10 +43,15 @@ class Stages:
             _validate.at_least_one("Stages", "rounds", length, "give a list with the number of rounds of each stage")
         listed = [label for task in self.classes for label in task]
         are_distinct = all(map(_validate.is_whole, listed)) and len(set(listed)) == len(listed)
-        if self.classes and (len(self.classes) != len(self.rounds) or not are_distinct):
+        if self.classes and len(self.classes) != len(self.rounds):
             raise ValueError(
-                f"Stages(classes={_validate.shown(self.classes)}): it must have one list of class indices for each of "
-                f"the {len(self.rounds)} stages. Assign each class to one stage only."
+                f"Stages(classes={_validate.shown(self.classes)}): it has {len(self.classes)} lists of classes, but "
+                f"`rounds` defines {len(self.rounds)} stages. Give one list of classes for each stage."
+            )
+        if self.classes and not are_distinct:
+            raise ValueError(
+                f"Stages(classes={_validate.shown(self.classes)}): the classes must be distinct whole numbers of at "
+                "least 0. Assign each class to one stage only, by its index."
             )
 
     @property

@@ -86,7 +86,7 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
         rows = [leaf.shape[0] for leaf in jax.tree.leaves(shared.examples)]
         if slots % n or any(count % n for count in rows):
             raise ValueError(
-                f"preassigned(mesh of {n} devices): a cohort of {slots} clients with {rows} rows of examples was not "
+                f"preassigned(mesh of {n} devices): the {slots} clients of the cohort and their examples were not "
                 "assigned to the devices in advance. Run the method with run.stream(..., mesh=mesh), or use "
                 "clients.sharded if the data are already on the device."
             )

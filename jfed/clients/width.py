@@ -87,7 +87,7 @@ def explain(
     """
     _validate.at_least_one("explain", "repeats", repeats, "3 is usual")
     for width in widths:
-        _validate.at_least_one("explain", "width", width, "try powers of two")
+        _validate.at_least_one("explain", "width", width, "give `widths` as powers of two, such as (1, 4, 16)")
     shared = Shared(params, cohort.examples, jax.random.key(0), jnp.zeros((), jnp.int32))
     clients = cohort._replace(examples=())
     steps = np.asarray(clients.steps)

@@ -96,16 +96,21 @@ def contracts(types: Sequence[float], efforts: Sequence[float]) -> np.ndarray:
     [1.0, 2.0, 3.0]
     """
     theta, effort = np.asarray(types, float), np.asarray(efforts, float)
-    if theta.ndim != 1 or theta.shape != effort.shape or not (np.all(theta > 0) and np.all(np.diff(theta) > 0)):
+    if theta.ndim != 1 or theta.shape != effort.shape:
         raise ValueError(
-            f"contracts(types={_validate.shown(types, str)}): the types must be above 0 and strictly increasing. Give "
-            "such a list, with the same length as `efforts`."
+            f"contracts(types={_validate.shown(types, str)}): types has the shape {theta.shape}, and efforts has "
+            f"{effort.shape}. Give two flat lists of the same length, with one effort for each type."
+        )
+    if not (np.all(theta > 0) and np.all(np.diff(theta) > 0)):
+        raise ValueError(
+            f"contracts(types={_validate.shown(types, str)}): the types must be above 0 and strictly increasing. List "
+            "each type once, from the lowest to the highest, such as [1, 2, 4]."
         )
     steps = np.diff(effort, prepend=0.0)
     if not np.all(steps >= 0):
         raise ValueError(
-            f"contracts(efforts={_validate.shown(efforts, str)}): a higher type must not have a lower effort. Give "
-            "efforts of at least 0 that never decrease along the list."
+            f"contracts(efforts={_validate.shown(efforts, str)}): the efforts must be at least 0, and a higher type "
+            "must not have a lower effort. Give efforts that never decrease, such as [1, 2, 4]."
         )
     return np.cumsum(steps / theta)
 

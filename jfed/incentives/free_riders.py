@@ -45,10 +45,12 @@ def free_riding(
       An optax transform to pass as a method's `aggregator`.
     """
     _validate.at_least_zero("free_riding", "noise", noise, "the paper uses 0.001")
-    if sends not in ("last", "random") or (sends == "random" and not noise):
+    if sends not in ("last", "random"):
+        raise ValueError(f'free_riding(sends={sends!r}): it must be "last" or "random".')
+    if sends == "random" and not noise:
         raise ValueError(
-            f'free_riding(sends={sends!r}, noise={noise}): sends must be "last" or "random", and "random" needs noise '
-            'above 0. Use sends="last", or sends="random" with noise=0.001.'
+            f"free_riding(sends='random', noise={noise}): with 'random', free riders send only noise, so noise must be "
+            "above 0. Give noise=0.001, or use sends='last'."
         )
     inner = optax.with_extra_args_support(aggregator)
 

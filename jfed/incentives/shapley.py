@@ -170,10 +170,15 @@ def sampled_shapley(value: Value, num_clients: int, *, trainings: int, seed: int
     [1.0, 2.0, 4.0, 3.0]
     """
     n = num_clients
-    if n < 2 or trainings < 2 * n + 2:
+    if n < 2:
         raise ValueError(
-            f"sampled_shapley(num_clients={n}, trainings={trainings}): it needs at least two clients, and at least 2 n "
-            f"+ 2 trainings for n clients, here {2 * n + 2}. Raise the argument that is too low."
+            f"sampled_shapley(num_clients={n}): Shapley values divide a result among clients, so they need at least "
+            "two clients. Pass num_clients=2 or more."
+        )
+    if trainings < 2 * n + 2:
+        raise ValueError(
+            f"sampled_shapley(num_clients={n}, trainings={trainings}): the estimate needs two trainings for each "
+            f"client and two more. Give trainings={2 * n + 2} or more."
         )
     rng = np.random.default_rng(seed)
     masks = _chosen(n, trainings, rng)

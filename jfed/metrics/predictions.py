@@ -108,11 +108,15 @@ class Predictions:
         """The labels as integers, [E, P] or [E, P, L]."""
         labels = np.nan_to_num(self.y, nan=-1)
         largest = 1 if self.layout.several else self.size - 1
-        if labels.max() > largest or (labels.dtype.kind == "f" and np.any(labels % 1)):
+        if labels.dtype.kind == "f" and np.any(labels % 1):
             raise ValueError(
-                f"metrics: for these outputs the labels must be whole numbers of at most {largest}, but they include "
-                f"fractions or larger values (they reach {labels.max():g}). Number the classes from 0, and use -1 for "
-                "labels to ignore."
+                "metrics: this metric needs labels that are whole numbers, but some are fractions. Give class indices "
+                "from 0, or for regression choose a metric such as mse."
+            )
+        if labels.max() > largest:
+            raise ValueError(
+                f"metrics: the labels reach {labels.max():g}, but the outputs of the model allow only labels from 0 to "
+                f"{largest}. Number the classes from 0, with one output for each, and use -1 for labels to ignore."
             )
         return labels.astype(np.int32).reshape(len(labels), -1, *[self.size] * self.layout.several)
 

@@ -68,8 +68,8 @@ def _colour(value: float | Sequence[float] | None, x: jax.Array) -> jax.Array:
         value = 255 if jnp.issubdtype(x.dtype, jnp.integer) else 1
     if jnp.issubdtype(x.dtype, jnp.integer) and np.any(np.asarray(value).astype(x.dtype) != value):
         raise ValueError(
-            f"trigger(value={value}): images of dtype {x.dtype} cannot hold it. Give a whole number that fits this "
-            "dtype, such as 255 for white in uint8."
+            f"trigger(value={value}): the images have the dtype {x.dtype}, which cannot represent this value. Give a "
+            "whole number that fits this dtype, such as 255 for white in uint8."
         )
     channels = x.shape[3] if x.ndim == 4 else 1
     if np.size(value) not in (1, channels):

@@ -61,7 +61,7 @@ def epsilon(
     _validate.within("epsilon", "delta", delta, 1e-300, 1.0, "choose a delta below 1 / (number of clients)")
     if noise == 0:
         return float("inf")
-    return _epsilon(float(noise), _drawn(rate, clients, accountant), int(rounds), float(delta), accountant)
+    return _epsilon(float(noise), _drawn("epsilon", rate, clients, accountant), int(rounds), float(delta), accountant)
 
 
 def noise_for(
@@ -95,7 +95,9 @@ def noise_for(
     _validate.positive("noise_for", "epsilon", epsilon, "1 to 10 is usual")
     _validate.at_least_one("noise_for", "rounds", rounds, "it is the number of rounds of the run")
     _validate.within("noise_for", "delta", delta, 1e-300, 1.0, "choose a delta below 1 / (number of clients)")
-    return _noise_for(float(epsilon), _drawn(rate, clients, accountant), int(rounds), float(delta), accountant)
+    return _noise_for(
+        float(epsilon), _drawn("noise_for", rate, clients, accountant), int(rounds), float(delta), accountant
+    )
 
 
 class Releases(NamedTuple):
@@ -168,8 +170,8 @@ def _noise_for(
         )
     if accountant == "pld" and delta < _SMALLEST_DELTA:
         raise ValueError(
-            f"noise_for(delta={delta}): the accountant 'pld' can handle no delta below {_SMALLEST_DELTA}. Raise delta, "
-            "or pass accountant='rdp'."
+            f"noise_for(delta={delta}): the accountant 'pld' cannot handle a delta below {_SMALLEST_DELTA}. Raise "
+            "delta, or pass accountant='rdp'."
         )
 
     def excess(log_noise: float, how: str) -> float:
@@ -215,7 +217,7 @@ def _epsilon(noise: float, drawn: _Drawn, rounds: int, delta: float, accountant:
     elif accountant == "rdp":
         accounts = _machine.optional("dp_accounting.rdp", "privacy").RdpAccountant()
     else:
-        raise ValueError(f"epsilon(accountant={accountant!r}): it must be 'pld' or 'rdp'.")
+        raise ValueError(f"accountant={accountant!r}: it must be 'pld' or 'rdp'.")
     event = dp.PoissonSampledDpEvent(drawn.rate, dp.GaussianDpEvent(noise))
     if drawn.capacity:
         event = dp.TruncatedSubsampledGaussianDpEvent(drawn.clients, drawn.rate, drawn.capacity, noise)
@@ -229,14 +231,14 @@ def _epsilon(noise: float, drawn: _Drawn, rounds: int, delta: float, accountant:
         log.setLevel(level)
 
 
-def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Drawn:
+def _drawn(where: str, rate: float | Sampler, clients: int | None, accountant: str) -> _Drawn:
     if not callable(rate):
-        _validate.within("epsilon", "rate", rate, 0.0, 1.0, "it is the probability that a client takes part")
+        _validate.within(where, "rate", rate, 0.0, 1.0, "it is the probability that a client takes part")
         return _Drawn(float(rate))
     name = getattr(rate, "__qualname__", repr(rate)).split(".")[0].replace("_wrapped", "sampler")
     if (found := getattr(rate, "rate", None)) is None:
         raise ValueError(
-            f"epsilon(rate={name}): the accountant assumes that each client takes part independently of the others, "
+            f"{where}(rate={name}): the accountant assumes that each client takes part independently of the others, "
             "which this sampler does not guarantee. Use sampling.poisson or sampling.full."
         )
     if (capacity := getattr(rate, "capacity", None)) is None:
@@ -244,17 +246,17 @@ def _drawn(rate: float | Sampler, clients: int | None, accountant: str) -> _Draw
     if clients is None:
         messages.warn(
             messages.NoPrivacyGuarantee,
-            f"epsilon(rate={name}): the sampler keeps at most {capacity} clients, and this epsilon holds only if "
+            f"{where}(rate={name}): the sampler keeps at most {capacity} clients, and the epsilon holds only if "
             "Poisson sampling never draws more",
             "Give clients=N, the size of the population, to account for rounds that draw more",
         )
         return _Drawn(found)
-    _validate.at_least_one("epsilon", "clients", clients, "it is the number of clients in the population")
+    _validate.at_least_one(where, "clients", clients, "it is the number of clients in the population")
     if capacity >= clients:
         return _Drawn(found)
     if accountant == "rdp":
         raise ValueError(
-            f"epsilon(accountant='rdp'): it cannot account for a sampler that limits a round to {capacity} clients. "
+            f"{where}(accountant='rdp'): it cannot account for a sampler that limits a round to {capacity} clients. "
             "Use accountant='pld'."
         )
     return _Drawn(found, int(clients), int(capacity))

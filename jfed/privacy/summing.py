@@ -240,8 +240,8 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
             if max(corrupt, dropout) >= 0.5:
                 raise ValueError(
                     f"masks(corrupt={corrupt}, dropout={dropout}): in a deployment, any majority of the nodes can "
-                    "restore a secret, so most nodes must be honest and stay online. For both corrupt and dropout, "
-                    "give rates below 0.5."
+                    "restore a secret, so most nodes must be honest and stay online. Set both corrupt and dropout "
+                    "below 0.5."
                 )
             return {}
         count = clients.ids.shape[0]
@@ -341,6 +341,6 @@ def _end(most: int, number: Any, who: Any) -> dict[str, np.ndarray]:
 def _check_several(who: np.ndarray) -> None:
     if len(np.unique(who[who >= 0])) == 1:
         raise ValueError(
-            "secure aggregation: one client alone takes part in this round, so the sum would reveal its update. Sample "
+            "secure aggregation: only one client takes part in this round, so the sum would reveal its update. Sample "
             "more clients, so that at least two report in every round."
         )

@@ -65,10 +65,14 @@ def logistic(
 
     a, y = _arrays("logistic", clients, features)
     if condition is not None:
-        if penalty is not None or not condition > 1:
+        if penalty is not None:
             raise ValueError(
-                f"logistic(condition={condition}): the condition number must be above 1, and it determines the "
-                "penalty. Give a number such as 1e4, and leave out `penalty`."
+                f"logistic(penalty={penalty}, condition={condition}): the condition number determines the penalty, so "
+                "the two cannot be given together. Leave out one of them."
+            )
+        if not condition > 1:
+            raise ValueError(
+                f"logistic(condition={condition}): the condition number must be above 1. Give a number such as 1e4."
             )
         penalty = LOGISTIC.most * _solve.largest_eigenvalue(a, weights_of(clients)) / (condition - 1)
     name = "logistic regression with an L2 penalty"
@@ -115,10 +119,15 @@ def _arrays(where: str, clients: Population, features: Any) -> tuple[Any, np.nda
     else:
         a = csr_array(features, dtype=np.float64)[np.asarray(examples["row"])]
     numbers, size = a.data if issparse(a) else a, len(y) * a.shape[1]
-    if not (np.isfinite(numbers).all() and np.isfinite(y).all() and numbers.any()):
+    if not (np.isfinite(numbers).all() and np.isfinite(y).all()):
         raise ValueError(
-            f"{where}(clients): the data contain a value that is not finite, or all features are 0. Fill in the "
-            "missing values, and include at least one nonzero feature."
+            f"{where}(clients): the features or labels contain a value that is not finite (NaN or infinity). Fill in "
+            "those values, or remove their examples."
+        )
+    if not numbers.any():
+        raise ValueError(
+            f"{where}(clients): all features are 0, so there is nothing to fit. Pass data with at least one nonzero "
+            "feature."
         )
     if size > (_LARGE if _machine.on_accelerator() else _SMALL) and np.count_nonzero(numbers) <= _SPARSE * size:
         return csr_array(a), y
@@ -129,8 +138,8 @@ def _signs(where: str, y: np.ndarray) -> np.ndarray:
     labels = np.unique(y)
     if len(labels) != 2:
         raise ValueError(
-            f"{where}(clients): binary classification needs data with two different labels, and these have "
-            f"{len(labels)}. Reduce the labels to two classes, or use problems.least_squares."
+            f"{where}(clients): binary classification needs exactly two classes, but the data have {len(labels)}. Pass "
+            "data with two different labels, or use problems.least_squares."
         )
     return np.where(y == labels[1], 1.0, -1.0)
 

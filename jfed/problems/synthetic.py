@@ -44,11 +44,13 @@ def quadratics(
     _validate.within("quadratics", "condition", condition, 1, 1e10, "100 is a good start")
     _validate.at_least_zero("quadratics", "heterogeneity", heterogeneity, "1 is a good start")
     _validate.within("quadratics", "hessian_heterogeneity", hessian_heterogeneity, 0, 1, "0 makes all Hessians equal")
+    _validate.whole_number("quadratics", "num_clients", num_clients, "100 is a good start", low=2)
+    _validate.whole_number("quadratics", "dimension", dimension, "20 is a good start", low=2)
     n, d = num_clients, dimension
-    if not (_validate.is_whole(n, 2) and _validate.is_whole(d, 2)) or 64 * n * d * d > _machine.host_memory():
+    if 64 * n * d * d > _machine.host_memory():
         raise ValueError(
-            f"quadratics(num_clients={n}, dimension={d}): both must be whole numbers of at least 2, and small enough "
-            "for all clients' Hessians to fit in memory. Try num_clients=100 and dimension=20."
+            f"quadratics(num_clients={n}, dimension={d}): the clients' Hessians need {64 * n * d * d / 1e9:.3g} GB, "
+            f"but this machine has {_machine.host_memory() / 1e9:.3g} GB of memory. Lower dimension or num_clients."
         )
     random = np.random.RandomState(seed)  # numpy never changes this stream
     spectrum = np.diag(np.geomspace(1 / condition, 1, d))

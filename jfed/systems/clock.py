@@ -138,7 +138,7 @@ def clocked(
         why = f"clocked(selection=...): clients are chosen by comparing their {selection.compares}"
         drawn = Drawn(why, "leave out selection", by_examples=selection.compares == "losses")
     elif first is not None:
-        drawn = Drawn("clocked(first=...): clients that are back first decide who else counts", "leave out first")
+        drawn = Drawn("clocked(first=...): the fastest clients decide whose updates are used", "leave out first")
     elif available is not None or sends is not None:
         name = "sends" if available is None else "available"
         why = f"clocked({name}=...): how long one client takes decides when others are asked"
@@ -151,11 +151,16 @@ def clocked(
         key = _keys.portable(key)
         # Only the bytes of this first call are read, so its training is left out of the compiled program.
         predicted = algorithm.round(state.method, cohort, key)[1]
-        if "traffic" not in predicted or "seconds" in predicted:
+        if "seconds" in predicted:
             raise ValueError(
-                "clocked(algorithm): the method has a clock of its own, or does not count its bytes. Leave out the "
-                "fleet; if the method has an argument `duration`, pass duration=systems.duration(fleet, ...) to use "
-                "the devices' times."
+                "clocked(algorithm): the method already has a clock of its own, and reports the metric 'seconds'. "
+                "Leave out the fleet; if the method has an argument `duration`, pass duration=systems.duration(fleet, "
+                "...) to use the devices' times."
+            )
+        if "traffic" not in predicted:
+            raise ValueError(
+                "clocked(algorithm): the method does not count its bytes in the metric 'traffic', which is needed to "
+                "time its transfers. Leave out the fleet, or write the method with algorithms.build, which counts them."
             )
         _validate.no_auction("clocked", predicted)
         _validate.new_metrics("clocked", predicted, "late", "interrupted", "partial", "joules")

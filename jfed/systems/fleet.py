@@ -86,10 +86,8 @@ def devices(
         if _validate.is_concrete(value):
             lowest = np.min(np.asarray(value, float), initial=np.inf)
             if not (lowest > 0 if name in ("down", "up") else lowest >= 0):
-                raise ValueError(
-                    f"devices({name}): its lowest value is {lowest:g}, which is too low. Use values above 0 "
-                    "for the bandwidths `down` and `up`, and of at least 0 for the other arguments."
-                )
+                bound = "above 0" if name in ("down", "up") else "of at least 0"
+                raise ValueError(f"devices({name}): its lowest value is {lowest:g}. Give `{name}` only values {bound}.")
     return Fleet(*(jnp.asarray(x, jnp.float32) for x in given))
 
 

@@ -69,7 +69,7 @@ class Selection(NamedTuple):
 
 def losses_of(work: ClientWork) -> Losses:
     """The loss of each client at the global model, by a pass over its examples."""
-    check_examples("losses_of", work, "it looks at all examples of a client at once")
+    check_examples("losses_of", work, "selection by loss uses all examples of a client at once")
     if work.whole is None:
         raise ValueError(
             "losses_of(work): the work has no `whole` function to compute the loss over all examples of a client. Make "

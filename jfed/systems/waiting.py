@@ -64,10 +64,16 @@ def timeline(
     for name, seconds in {"latency": latency, "timeout": timeout}.items():
         _validate.at_least_zero("timeline", name, seconds, "it is in seconds")
     completed = np.asarray(completed)
-    if completed.ndim != 2 or {np.size(x) for x in (fleet.seconds, fleet.up, fleet.down)} - {1, completed.shape[1]}:
+    if completed.ndim != 2:
         raise ValueError(
             f"timeline(completed of shape {completed.shape}): it must have one row for each round and one column for "
-            "each worker of the fleet. Pass the local steps of each worker in each round in that shape."
+            "each worker. Pass the local steps of each worker in each round in that shape."
+        )
+    if others := {np.size(x) for x in (fleet.seconds, fleet.up, fleet.down)} - {1, completed.shape[1]}:
+        raise ValueError(
+            f"timeline(completed of shape {completed.shape}): it has columns for {completed.shape[1]} workers, but the "
+            f"fleet has {max(others)} devices. Give one column for each device, or a fleet of {completed.shape[1]} "
+            "devices."
         )
     if any(one.needed_after > steps for one in transfers):
         raise ValueError(

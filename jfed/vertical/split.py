@@ -173,10 +173,14 @@ def split(
     >>> nbytes(net, jax.eval_shape(net.init, jax.random.key(0)), batch)
     {'left': {'down': 80, 'up': 80}}
     """
-    if not parties or not {"y", "present"}.isdisjoint(parties):
+    if not parties:
         raise ValueError(
-            f"split(parties={list(parties)}): it needs at least one party, and no party may be named 'y' or 'present'. "
-            "A batch uses those keys for the labels and for which parties have each example, so choose other names."
+            "split(parties=[]): it needs at least one party. Pass a dict from each party's name to its network."
+        )
+    if not {"y", "present"}.isdisjoint(parties):
+        raise ValueError(
+            f"split(parties={list(parties)}): no party may be named 'y' or 'present', since a batch uses those keys "
+            "for the labels and for which parties have each example. Rename the party."
         )
     if holder is not None and holder not in parties:
         raise ValueError(

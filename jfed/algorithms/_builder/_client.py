@@ -331,7 +331,7 @@ class Client:
         return jax.lax.fori_loop(0, chunks, lambda t, sums: jax.tree.map(jnp.add, sums, chunk(t)), nothing)
 
     def _check(self) -> None:
-        check_examples(self._setting.where, self._work, "it looks at all examples of a client at once")
+        check_examples(self._setting.where, self._work, "this method uses all examples of a client at once")
 
     def _with_loss(self) -> Setting:
         loss = loss_in(self._setting.where, self._work, self._shared, self._client)

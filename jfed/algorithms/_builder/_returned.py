@@ -15,9 +15,9 @@ from jfed.core import Tree
 def pair(where: str, function: str, returned: Any, wanted: str) -> tuple[Tree, Tree]:
     """Returns the result of a function, which must be the two things that `wanted` names."""
     if type(returned) is not tuple or len(returned) != 2:
-        raise ValueError(
-            f"{where}({function}): it returned a {type(returned).__name__}, but it must return a pair {wanted}."
-        )
+        found = f"a tuple of {len(returned)} values" if type(returned) is tuple else f"a {type(returned).__name__}"
+        found = "one array" if isinstance(returned, jax.Array) else found
+        raise ValueError(f"{where}({function}): it returned {found}, but it must return a pair {wanted}.")
     return returned
 
 

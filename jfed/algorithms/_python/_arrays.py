@@ -217,9 +217,11 @@ def _shapes(arrays: list[Any]) -> list[tuple[int, ...]]:
 def _layouts(where: str, model: Any) -> list[_Layout]:
     members = members_of(model)
     if isinstance(model, models.Part) or any(origin_of(one) is None for one in members or [model]):
+        found = "an adapter or a subset of a model" if isinstance(model, models.Part) else "a JAX model"
+        found = "no model" if model is None else found
         raise ValueError(
-            f"{where}(state_dicts=True): it needs a whole model of models.from_torch, not a JAX model or an adapter. "
-            "Pass such a model as `model`, or leave out state_dicts to work with arrays."
+            f"{where}(state_dicts=True): this option needs a whole PyTorch model, but the method got {found}. Pass "
+            "model=models.from_torch(...), or leave out state_dicts to work with arrays."
         )
     if not members:
         return [_layout(model, jax.eval_shape(model.init, jax.random.key(0)), 0)]

@@ -60,7 +60,8 @@ class Allowance:
         """Refuses a message that depends on a client's examples other than through the noise."""
         if reveals_examples:
             raise ValueError(
-                f"{self._where}: in {call}, clients send data that no noise covers, or only noise of their own, so the "
-                "DP guarantee fails. Pass the work and the uplink that your method receives to in_python; under "
-                "privacy=local, also use compressed=True and no Share. Or give the method privacy=none."
+                f"{self._where}: in {call}, clients send data that no noise covers (noise that you add yourself does "
+                "not count), so the DP guarantee fails. Pass the work and the uplink that your method receives to "
+                "in_python; under privacy=local, also use compressed=True and no Share. Or give the method "
+                "privacy=none."
             )

@@ -90,8 +90,8 @@ class Remote:
             values = self._references.made(description, params)
         except LookupError as error:
             raise ValueError(
-                f"the server's round has other code, and uses {error}, which this node cannot find; run the same code "
-                "on the server and on the nodes"
+                f"the server's round uses {error}, which this node cannot find in its own code; run the same code on "
+                "the server and on the nodes"
             ) from None
         task, sent = self._task(values, has_memory=has_memory), tree.zeros(Sent(values["params"], values["context"]))
         for name, own in _plain(_read_by(task)).items():

@@ -254,7 +254,7 @@ class PythonServer(Server):
             raise NoReplies
         if not replies:
             raise ValueError(
-                f"{method.where}: server.mean gets no reply to average, since the list is empty. Guard the call with "
+                f"{method.where}: server.mean got an empty list, so there is no reply to average. Guard the call with "
                 "`if replies:`."
             )
         weights = [reply.weight for reply in replies] if weights is None else list(map(float, weights))

@@ -191,9 +191,11 @@ def first_states(side: ClientSide, params: Tree, shared_with: Callable[[Cohort],
         uplink = _kept_optimizer.first(uplink, first_carry)
     one = {"uplink": uplink, "memory": memory}
     if jax.tree.leaves(one) and side.num_clients is None:
+        keeper = "keep_optimizer=True" if isinstance(side.work, KeepingWork) else "the uplink"
+        keeper = "this method" if jax.tree.leaves(memory) else keeper
         raise ValueError(
-            "federated(num_clients=None): the method, the uplink or keep_optimizer keeps a state for each client. To "
-            "allocate these states, pass num_clients, the number of clients in the population."
+            f"federated(num_clients=None): {keeper} keeps a state for each client. To allocate these states, pass "
+            "num_clients, the number of clients in the population."
         )
     for_all = functools.partial(jax.tree.map, lambda x: jnp.broadcast_to(x, (side.num_clients, *jnp.shape(x))))
     return _executables.as_one_program(for_all, _optimizer.strongly_typed(one))

@@ -119,7 +119,10 @@ def _warn_if_sums_part(parts: Parts, state: FederatedState) -> None:
     fault = parts.combination.distortion()
     kept = {x.shape for x in jax.tree.leaves((state.server, state.aggregator))}
     if not kept or (kept == {()} and any(x.ndim for x in jax.tree.leaves(state.params))):  # at most a count of steps
-        fault = "its optimizer keeps no sum", "Give server=optax.chain(compress.ef21_server(), optax.sgd(1.0))"
+        fault = (
+            "the server optimizer keeps no sum of them",
+            "Give server=optax.chain(compress.ef21_server(), optax.sgd(1.0))",
+        )
     if fault is not None:
         what = f"federated(uplink=ef21(...)): the server must add up the messages as they were sent, but {fault[0]}"
         messages.warn(messages.DoubtfulTraining, what, fault[1])

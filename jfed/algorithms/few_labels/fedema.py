@@ -109,9 +109,10 @@ def fedu(
     def mixed(held: Tree, params: Tree) -> tuple[Tree, Tree]:
         predictor = chosen(held["model"], is_predictor)
         if len(jax.tree.leaves(predictor)) in (0, len(jax.tree.leaves(params))):
+            count = "all" if jax.tree.leaves(predictor) else "none"
             raise ValueError(
-                "fedu(is_predictor): it selects no parameter, or all of them. Make it return True only for the paths "
-                "of the predictor, such as 'predictor/kernel'."
+                f"fedu(is_predictor): it selects {count} of the parameters. Make it return True for the paths of the "
+                "predictor, such as 'predictor/kernel', and False for all others."
             )
         kept = tree.merged(predictor, params)  # differs from the client's model in the other leaves alone
         has_trained = held["rounds"] > 0

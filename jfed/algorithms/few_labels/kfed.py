@@ -68,11 +68,15 @@ def kfed(
             "`clusters` counts the global clusters, and `own` those of each client, usually sqrt(clusters)",
         )
     _validate.at_least_zero("kfed", "iterations", iterations, "10 are usual")
-    if own > clusters or own * population.size.shape[0] < clusters:
+    if own > clusters:
         raise ValueError(
             f"kfed(own={own}, clusters={clusters}): `own`, the number of clusters of each client, must be at most "
-            f"`clusters`, and own times the {population.size.shape[0]} clients must be at least `clusters`. Change own "
-            "or clusters."
+            "`clusters`, the number of global clusters. Lower own, or raise clusters."
+        )
+    if own * population.size.shape[0] < clusters:
+        raise ValueError(
+            f"kfed(own={own}, clusters={clusters}): {population.size.shape[0]} clients with {own} local clusters each "
+            f"are too few to form {clusters} global clusters. Raise own, or lower clusters."
         )
     x = jnp.asarray(population.examples[leaf])
     if not len(x):

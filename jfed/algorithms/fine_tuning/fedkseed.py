@@ -107,10 +107,15 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
 
     def init_fn(params: Tree) -> FederatedState:
         _validate.parts("init", params=params)
-        if tree.has_running(params) or any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(params)):
+        if tree.has_running(params):
             raise ValueError(
-                "fedkseed: the model has running statistics (BatchNorm) or parameters of fewer than 32 bits, which "
-                "FedKSeed cannot train. Use a float32 model without BatchNorm."
+                "fedkseed: the model has running statistics (BatchNorm), which FedKSeed cannot update. Use a model "
+                "with LayerNorm or GroupNorm."
+            )
+        if any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(params)):
+            raise ValueError(
+                "fedkseed: the model has parameters of fewer than 32 bits, in which the small perturbations of "
+                "FedKSeed would be rounded away. Convert the parameters to float32."
             )
         _check_linear(optimizer_of("fedkseed", work), params)
         return method.init(params)
@@ -125,7 +130,7 @@ def fedkseed(work: ClientWork, *, seeds: int = 4096, epsilon: float = 5e-4, seed
     return declared(
         method._replace(init=init_fn),
         model_of(lambda now: to_clients(coefficients(now.before.params), now.cohort)),
-        UPDATE._replace(up=bytes_up, reads_examples="it trains by the losses of examples"),
+        UPDATE._replace(up=bytes_up, reads_examples="this method trains on loss values instead of gradients"),
     )
 
 

@@ -242,7 +242,7 @@ def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
     has_low_rank = any(len(pair["b"]) <= max(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
     messages.warn(
         messages.DoubtfulTraining,
-        f'{where}: it is unclear what the matrices "a" and "b" of {min(pairs)!r} are, so they are taken for '
+        f'{where}: it is unclear what the matrices "a" and "b" of {min(pairs)!r} are, so they are treated as '
         + ("LoRA matrices" if has_low_rank else "ordinary weights"),
         "Give whole_model=False if they are LoRA matrices, and whole_model=True if they are ordinary weights",
     )

@@ -61,8 +61,8 @@ def step_size_of(
         return lambda params: multiple * given
     if given != "theory":
         raise ValueError(
-            f"{where}(step_size={given!r}): it must be a number or 'theory'. For a multiple of the theoretical step "
-            "size, note that step_multiple multiplies it, as in step_multiple=2."
+            f"{where}(step_size={given!r}): it must be a number or 'theory'. For twice the theoretical step size, give "
+            "step_size='theory' and step_multiple=2."
         )
     if constants is None:
         raise ValueError(

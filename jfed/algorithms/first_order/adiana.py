@@ -64,10 +64,15 @@ def adiana(
     Returns:
       The method.
     """
-    if constants is None or constants.mu == 0:
+    if constants is None:
         raise ValueError(
-            "adiana needs the constants of a strongly convex problem, with mu > 0. Pass constants=problem.constants of "
-            "such a problem, or in compare give problem='logistic:0.001'."
+            "adiana needs the constants of a strongly convex problem, such as mu and L, but got none. Pass "
+            "constants=problem.constants, or in compare give problem='logistic:0.001'."
+        )
+    if constants.mu == 0:
+        raise ValueError(
+            "adiana needs a strongly convex problem, but this one has mu = 0. Use a problem with an L2 penalty, such "
+            "as problems.logistic(clients, 0.001), or problem='logistic:0.001' in compare."
         )
     link, mu = _theory.compressor("adiana", uplink, num_clients), constants.mu
 

@@ -55,10 +55,11 @@ def ef21_p(
         omega, of_mean = _theory.unbiased("ef21_p", link, x, num_clients)
         delta = compress.constants(down, x).delta
         if delta is None or not known.convex:
+            why = "the downlink compressor has no known delta (contraction factor)"
+            why = why if known.convex else "the problem is not convex"
             raise ValueError(
-                "ef21_p(step_size='theory'): the theoretical step size needs a convex problem, and a downlink "
-                "compressor with a known delta (contraction factor). Give a number instead, such as "
-                "ef21_p:step_size=0.1."
+                f"ef21_p(step_size='theory'): there is no theoretical step size, because {why}. Give a number instead, "
+                "such as ef21_p:step_size=0.1."
             )
         of_uplink = max(160 * of_mean * known.L_max, 20 * math.sqrt(of_mean / delta) * known.L_rms)
         return 1 / max(of_uplink, 100 * known.L / delta, (1 + omega) * known.mu)

@@ -259,7 +259,7 @@ def unmask(client: Client, reported: Iterable[int], dropped: Iterable[int]) -> t
     """
     if client.stage > 3:
         raise ValueError(
-            f"secure aggregation: client {client.number} has answered already in the unmasking step, and refuses a "
+            f"secure aggregation: client {client.number} has already answered in the unmasking step, and refuses a "
             "second request, which could reveal both secrets of a neighbour. Call unmask only once for each client in "
             "a round."
         )

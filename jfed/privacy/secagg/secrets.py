@@ -75,8 +75,8 @@ def unseal(key: bytes, sealed: bytes) -> bytes:
         return aead.ChaCha20Poly1305(key).decrypt(bytes(12), sealed, None)
     except exceptions.InvalidTag as error:
         raise ValueError(
-            "secure aggregation: a share arrived changed, or was meant for another client, so it cannot be decrypted. "
-            "Repeat the round; if this recurs, the server or the network alters messages."
+            "secure aggregation: a secret share cannot be decrypted, so it was altered in transit or meant for another "
+            "client. Repeat the round; if this recurs, the server or the network alters messages."
         ) from error
 
 
