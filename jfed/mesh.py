@@ -47,11 +47,16 @@ def make(shape: Sequence[int] | None = None, names: Sequence[str] = ("clients",)
     """
     if shape is None and _processes.device_count() == 1 and tuple(names) != ("clients",):  # who need no second device
         _virtual.say_that_nothing_is_sent()
+    if shape is None and len(names) != 1:
+        raise ValueError(
+            f"make(names={tuple(names)}): without shape, the mesh has exactly one axis and needs one name. For several "
+            "axes, give their sizes too, as in make((2, 4), ('data', 'tensor'))."
+        )
     shape = (_processes.device_count(),) if shape is None else tuple(np.atleast_1d(shape).tolist())
     if not shape or len(shape) != len(names):
         raise ValueError(
-            f"make(shape={shape}, names={tuple(names)}): there must be an axis, and one name for each axis. Give shape "
-            "and names the same length, as in make((2, 4), ('data', 'tensor'))."
+            f"make(shape={shape}, names={tuple(names)}): a mesh needs at least one axis, and one name for each axis. "
+            "Give shape and names the same length, as in make((2, 4), ('data', 'tensor'))."
         )
     needed = int(np.prod(shape))
     if min(shape) < 1:
@@ -90,11 +95,10 @@ def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
     sizes: dict[str, int] = {}
     for part in text.split(","):
         axis, _, size = (word.strip() for word in part.partition("="))
-        if axis not in axes or axis in sizes:
-            raise ValueError(
-                f"{where}: the axis {axis!r} is unknown or repeated. Each axis must be one of {', '.join(axes)}, and "
-                f"appear only once. {cure}."
-            )
+        if axis not in axes:
+            raise ValueError(f"{where}: there is no axis {axis!r}; the axes are {', '.join(axes)}. {cure}.")
+        if axis in sizes:
+            raise ValueError(f"{where}: the axis {axis!r} appears twice. Give each axis only once.")
         if not size.isdecimal() or int(size) < 1:
             raise ValueError(f"{where}: the size in {axis}={size} must be a whole number of at least 1. {cure}.")
         sizes[axis] = int(size)

@@ -203,11 +203,16 @@ def seconds(counted: Counted, network: Network) -> float:
 
 def _routed(where: str, counted: Counted, network: Network) -> Iterator[tuple[list[tuple[int, ...]], np.ndarray, int]]:
     """Yields `(routes, sizes, times)` of every step."""
-    if counted.steps is None or counted.opaque:
+    if counted.steps is None:
         raise ValueError(
-            f"{where}(counted): this count does not say which messages travel between which devices. Use count.traced "
-            "on a program that only uses ppermute, or, if it also has an XLA collective such as psum, count its "
-            "all-reduce alone with count.all_reduce."
+            f"{where}(counted): a count of count.lowered or count.compiled does not say which messages travel between "
+            "which devices. Count the program with count.traced instead."
+        )
+    if counted.opaque:
+        raise ValueError(
+            f"{where}(counted): the program uses an XLA collective such as psum, for which jfed does not know which "
+            "messages travel between which devices. Replace it with one of jfed.collectives, such as ring_all_reduce, "
+            "and count again."
         )
     if counted.sent.size != network.devices:
         raise ValueError(

@@ -173,4 +173,5 @@ def _moved(x: jax.Array, axis_name: Axis, pairs: list[tuple[int, int]]) -> jax.A
 def at_most(where: str, servers: int, most: int, why: str) -> None:
     """Raises a `ValueError` if there are more than `most` servers."""
     if servers > most:
-        raise ValueError(f"{where}(servers={servers}): {why}. Use at most {most} servers.")
+        fix = f"Use at most {most} servers" if most else "Use at least 2 devices"
+        raise ValueError(f"{where}(servers={servers}): {why}. {fix}.")

@@ -133,9 +133,9 @@ def _stays_valid(node: Encoded, link: str) -> bool:
 
 def _refuse(handler: _chains.Handler, node: Encoded) -> NoReturn:
     raise ValueError(
-        f"optax.{handler.name} is given a message of {node.decoder.name}, which is compressed, but it needs decoded "
-        "arrays. Put compress.decoded() directly after the compressor, as in optax.chain(compressor, "
-        "compress.decoded()). In an uplink, put the compressor last instead."
+        f"optax.{handler.name} needs arrays, but gets a message compressed by {node.decoder.name}. Put "
+        "compress.decoded() directly after the compressor, as in optax.chain(compressor, compress.decoded()). In an "
+        "uplink, put the compressor last instead."
     )
 
 

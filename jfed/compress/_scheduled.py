@@ -52,10 +52,15 @@ def bounded(
       The compressor.
     """
     _validate.has_value(where, "max_fraction", max_fraction, _STATIC)
-    if fraction is None or k is not None or not 0 < max_fraction <= 1:
+    if fraction is None or k is not None:
         raise ValueError(
-            f"{where}(max_fraction={max_fraction}, k={k}): max_fraction is an upper bound on fraction, and must lie in "
-            "(0, 1]. Give both fraction and max_fraction, without k."
+            f"{where}(max_fraction={max_fraction}): max_fraction is an upper bound on the argument fraction, and works "
+            "only together with it. Give fraction= without k=, or leave out max_fraction=."
+        )
+    if not 0 < max_fraction <= 1:
+        raise ValueError(
+            f"{where}(max_fraction={max_fraction}): max_fraction must lie in (0, 1]. For example, use 0.25 to keep at "
+            "most 25 % of the coordinates."
         )
     if not callable(fraction):
         _check(where, fraction, max_fraction)

@@ -16,6 +16,16 @@ from jfed._training._influence import OwnNoise
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
 
+_AS_CONTRACTION = {
+    "rand_k": "Give rand_k scale='none'",
+    "random_k": "Give random_k scale='none'",
+    "top_k": "Use method='exact' instead of 'sampled'",
+    "quantize": "Give quantize rounding='nearest' and at least 2 bits",
+    "qsgd": "Use more levels and smaller blocks, as in qsgd(15, per=128)",
+    "sign": "Use scaled_sign() instead",
+    "scaled_sign": "Use scaled_sign(scale='mean') in place of scale='unbiased' or drive",
+}
+
 
 class FeedbackState(NamedTuple):
     """A sender's state of error feedback."""
@@ -218,8 +228,8 @@ def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
         )
     for node in found:
         if refuse and not node.decoder.contraction:
+            fix = _AS_CONTRACTION.get(node.decoder.name, "Use a contraction instead, such as top_k or scaled_sign")
             raise ValueError(
-                f"{where}(...): {node.decoder.name} is not a contraction for arrays of this size, so the accumulated "
-                "error may grow without bound. Use a compressor with a smaller error (scaled_sign, rounding='nearest', "
-                "method='exact' or smaller blocks), or pass refuse=False to run it anyway."
+                f"{where}(...): this {node.decoder.name} compressor is not a contraction, so the accumulated error may "
+                f"grow without bound. {fix}. If you call {where} yourself, refuse=False skips this check."
             )

@@ -225,8 +225,8 @@ def operator(
         message = jax.tree.map(one, updates, is_leaf=_as_one)
         if not count and (before := [node.decoder.name for node in nodes(message) if not node.payload]):
             raise ValueError(
-                f"{name}(...): it comes after {before[0]}, whose message has no float values left to compress. Put "
-                f"{name} before {before[0]} in the chain."
+                f"{name}(...): it comes after {before[0]}, whose message has no float values left to compress. Use "
+                "only one quantizer in a chain, and put it last, as in optax.chain(top_k(0.01), quantize(4))."
             )
         return message
 
@@ -302,15 +302,16 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
     def vector(updates):
         leaves = [x for x in jax.tree.leaves(updates, is_leaf=_as_one) if not is_running(x)]
         for x in leaves:
-            if is_encoded(x) or not jnp.issubdtype(x.dtype, jnp.floating):
-                held = (
-                    f"a message that {x.decoder.name} has already compressed"
-                    if is_encoded(x)
-                    else f"{x.dtype}{list(x.shape)}"
-                )
+            if is_encoded(x):
                 raise ValueError(
-                    f"over_tree(...): it can only join arrays of floats, but the update contains {held}. Give it only "
-                    "float arrays, and put all compressors inside over_tree(...)."
+                    f"over_tree(...): it can only join arrays of floats, but {x.decoder.name} has already compressed "
+                    "the update. Move all compressors inside over_tree(...)."
+                )
+            if not jnp.issubdtype(x.dtype, jnp.floating):
+                raise ValueError(
+                    "over_tree(...): it can only join arrays of floats, but the update contains "
+                    f"{x.dtype}{list(x.shape)}. Convert that array to floats, or remove over_tree to compress each "
+                    "array separately."
                 )
         if not leaves:
             return jnp.zeros(0)

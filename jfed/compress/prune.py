@@ -161,7 +161,9 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
     >>> print(message["w"].payload["values"], decode(message)["w"][0])
     [0.5] [0.  0.5]
     """
-    _validate.has_value("nonzeros", "params", params, "Call nonzeros outside of jit, vmap and grad")
+    _validate.has_value(
+        "nonzeros", "params", params, "Call nonzeros outside of jit, vmap and grad", decides="the size of the message"
+    )
     leaves, structure = jax.tree.flatten(params)
     links = []
     for x, yes in zip(leaves, jax.tree.leaves(which(params)), strict=True):

@@ -75,23 +75,21 @@ class Asker:
         self._tell_silent(requests.keys() - answers.keys())
         return answers
 
-    def give_up(self, requests: Mapping[int, Request], needed: int, why: str) -> None:
+    def give_up(self, requests: Mapping[int, Request], needed: int, why: str, *, fix: str = "") -> None:
         """Ends the run, since a round could not train; only warns if another cohort may have the `needed` nodes."""
         available = self.known() - self._missing
         if available <= requests.keys() or len(available) < needed:
             number = next(iter(requests.values())).round + 1
+            fix = fix or "Start the missing nodes and resume the run, or raise timeout"
             raise ValueError(
-                (
-                    f"deploy.over: round {number} could not train, since {why}. Start the missing nodes and resume the "
-                    f"run, or raise timeout. {self._refusal}"
-                ).strip()
+                f"deploy.over: round {number} could not train, since {why}. {fix}. {self._refusal}".strip()
             )
         offer = _notes.offer_in(next(iter(requests.values())).offer)
         what = (
             f"deploy.over: {'an exchange with the nodes' if offer and offer.exchange else 'a round'} was left out, "
             f"since {why}"
         )
-        messages.warn(messages.DoubtfulTraining, what, "Start the missing nodes, or sample more nodes per round")
+        messages.warn(messages.DoubtfulTraining, what, fix or "Start the missing nodes, or sample more nodes per round")
 
     def known(self) -> set[int]:
         """The clients whose nodes have ever connected or answered; a wrapper may only pass on `exchange`."""

@@ -132,10 +132,13 @@ class Member:
         self._check_partners(len(reported & partners))
         # The threshold is that of the strictest partner, who could not refuse a sum that leaves this node out.
         if self._state.number not in reported or len(reported & partners) < self._state.threshold:
+            if self._state.number in reported:
+                flaw, fix = "has too few updates to protect the other nodes", "make more nodes available"
+            else:
+                flaw, fix = "lacks this node's update", "raise the timeout of deploy.over, in case the update is late"
             raise ValueError(
-                "the server asks to unmask a sum that lacks this node, or that has too few updates to protect the "
-                "other nodes, so this node withholds its secret shares. If this happens often, make more nodes "
-                "available."
+                f"the server asks to unmask a sum that {flaw}, so this node withholds its secret shares. If this "
+                f"happens often, {fix}."
             )
         self._state, shares = protocol.unmask(self._state, reported, partners - reported)
         return [as_rows(shares.values())]

@@ -100,6 +100,8 @@ def most_bytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
 def misfit(arrays: Sequence[np.ndarray], like: Sequence[jax.ShapeDtypeStruct]) -> str:
     """Says why some arrays cannot stand for others, if they cannot."""
     for shape, expected in itertools.zip_longest(map(np.shape, arrays), (x.shape for x in like)):
+        if shape is None or expected is None:
+            return f"the wrong number of arrays ({len(arrays)} instead of {len(like)})"
         if shape != expected:
             return f"an array of shape {shape} instead of {expected}"
     for array, x in zip(map(np.asarray, arrays), like, strict=True):

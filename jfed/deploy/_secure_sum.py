@@ -32,6 +32,10 @@ _ATTEMPTS = 3
 class _NoSum(Exception):
     """Ends an attempt whose sum cannot be decrypted."""
 
+    def __init__(self, why: str, fix: str = ""):
+        super().__init__(why)
+        self.fix = fix  # if nodes are not just missing
+
 
 class SecureSum:
     """The answers of a round in which the server reads only their sum."""
@@ -40,15 +44,15 @@ class SecureSum:
         slots = len(clients.ids)
         if not 2 <= slots <= _words.MOST_SLOTS:
             raise ValueError(
-                f"deploy(summed_as=...): a secure sum needs between 2 and {_words.MOST_SLOTS} nodes, but the cohort "
-                f"has the size {slots}. Use a sampler that draws a number of nodes in that range."
+                f"deploy.over: secure aggregation needs between 2 and {_words.MOST_SLOTS} nodes per round, but the "
+                f"sampler draws {slots}. Use a sampler that draws a number of nodes in that range."
             )
         summation: Tree = _works.summation_of(clients)
         has_poisson_noise = summation.apart and clients.drawn.usual_clients
         if has_poisson_noise and not protection_of(summation).public_participation:
             messages.warn(
                 messages.NoPrivacyGuarantee,
-                "deploy(summed_as=...): an epsilon for Poisson sampling does not hold here, because a secure sum of "
+                "deploy.over: an epsilon for Poisson sampling does not hold here, because a secure sum of "
                 "too few nodes is discarded, so one node's presence can decide whether the others count",
                 "Use the sampler and summed_as of privacy.mechanism(..., secure=privacy.secure_aggregation())",
             )
@@ -102,6 +106,7 @@ class SecureSum:
                         requests,
                         self._fewest,
                         f"its secure sum was discarded {attempt} times, the last time because {why}",
+                        fix=why.fix,
                     )
         return reported, [np.isin(ids, reported), np.isin(ids, list(without_update)), *self._layout.arrays(total)]
 
@@ -171,7 +176,9 @@ class SecureSum:
         total = protocol.unmasked(self._layout.total(list(masked.values())), left)
         if total[-1] != sum(times[i] for i in reported):
             raise _NoSum(
-                "its masks do not cancel, which means that a node has sent a wrong masked update or wrong secret shares"
+                "its masks do not cancel, which means that a node has sent a wrong masked update or wrong secret "
+                "shares",
+                fix="The server cannot tell which node, so install the same, unmodified version of jfed on all nodes",
             )
         return reported, total
 

@@ -190,13 +190,14 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
     """
     if is_federated(clients) and "summed" in clients.state and summation_of(clients) is None:
         raise ValueError(
-            "deploy(summed_as=...): a wrapper hides the client map of deploy.over from the method, so the protection "
-            "of summed_as would only be simulated. Decorate your wrapper with functools.wraps(client_map)."
+            "deploy.over: its client map is wrapped in a function that hides it from the method, so the method's "
+            "summed_as (such as secure aggregation) would only be simulated. Decorate the wrapper with "
+            "functools.wraps(client_map)."
         )
     if is_masked(clients) and work.send is None:
         raise ValueError(
-            "deploy(summed_as=...): the server of this method reads the state of each client, so secure aggregation "
-            "cannot hide the clients from it. Use a method that only sums updates, such as fedavg, or remove "
+            "deploy: the server of this method reads the state of each client, so secure aggregation cannot hide the "
+            "clients from it. Use a method that only sums updates, such as fedavg, or build this method without "
             "summed_as=."
         )
     client = jax.eval_shape(lambda c: jax.tree.map(lambda x: x[0], c), clients)
@@ -212,8 +213,8 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
         name = MASKED + name[1:]
         if any(x.dtype != jnp.uint32 for x in jax.tree.leaves(reply.codes)):
             raise ValueError(
-                "deploy(summed_as=...): secure aggregation can only mask updates that are encoded as uint32. Make "
-                "privacy.fixed_point() the last step of summed_as."
+                "deploy: secure aggregation can only mask updates of dtype uint32, but the method's summed_as encodes "
+                "them in another dtype. Make privacy.fixed_point() the last step of summed_as."
             )
     return Asked(work, sent[0], sent[1], reply, name, frozen)
 

@@ -150,7 +150,7 @@ def _check_repeats(ids: np.ndarray, weights: np.ndarray) -> None:
     """A node weights its update before a secure sum, and sends it once for all its slots."""
     if len({*zip(ids.tolist(), weights.tolist(), strict=True)}) > len({*ids.tolist()}):
         raise ValueError(
-            "deploy(summed_as=...): the sampler has drawn a node twice with different weights, but a node sends only "
+            "deploy.over: the sampler has drawn a node twice with different weights, but a node sends only "
             "one weighted update to a secure sum. Let the sampler draw each node once, with the sum of its weights."
         )
 

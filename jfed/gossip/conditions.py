@@ -78,17 +78,17 @@ def joining(sampler: Sampler, *, first: Any = 0, last: Any = None) -> Sampler:
         cohort = sampler(population, key, t)
         n = population.size.shape[0]
 
-        def of(value):
+        def of(name, value):
             value = jnp.asarray(value)
             if value.shape not in ((), (n,)):
                 raise ValueError(
-                    f"joining: first= or last= has the shape {value.shape}, but there are {n} peers. Give one round "
-                    f"for all peers, or an array of {n} rounds."
+                    f"joining({name} of shape {value.shape}): there are {n} peers, so this shape does not fit. Give "
+                    f"one round for all peers, or an array of {n} rounds."
                 )
             return jnp.take(value, cohort.ids, mode="clip") if value.ndim else value
 
-        present = t >= of(first)
-        return only(cohort, present if last is None else present & (t <= of(last)))
+        present = t >= of("first", first)
+        return only(cohort, present if last is None else present & (t <= of("last", last)))
 
     return sample
 

@@ -245,10 +245,11 @@ def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
     if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
         messages.warn(
             messages.SlowOrLarge,
-            f"init(client_state='sharded'): an array of client states with shape {list(shape)} cannot be sharded, "
+            f"run.init: an array of client states with shape {list(shape)} cannot be sharded, "
             f"since none of its dimensions is a multiple of the {devices.size} devices, so every device stores a full "
             "copy",
-            f"Use a number of clients that is a multiple of {devices.size}, or client_state='host'",
+            f"Use a number of clients that is a multiple of {devices.size}, or, in a single process, "
+            "client_state='host'",
         )
     spec = PartitionSpec() if axis is None else PartitionSpec(*[None] * axis, devices.axis_names)
     return _repeating(shape, NamedSharding(devices, spec))(mesh.onto(rows, devices))

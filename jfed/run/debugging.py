@@ -90,9 +90,7 @@ def debug(
     with _quiet.traces(always=True), _terminal.progress(rounds, "looking for a NaN", start=start) as advance:
         found = run.first_nan(state, start, rounds, advance)
     messages.note(
-        f"All is finite until round {rounds}: no NaN or infinity was found."
-        if found is None
-        else f"{found[0].upper()}{found[1:]}."
+        f"No NaN or infinity was found up to round {rounds}." if found is None else f"{found[0].upper()}{found[1:]}."
     )
     return found
 

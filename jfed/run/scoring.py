@@ -48,7 +48,8 @@ def score(metrics: Any, model: Any, params: Tree, examples: Tree, *, batch_size:
             "score(examples=Population): it needs arrays of examples, not a Population. Pass population.examples, or "
             "use run.score_clients for a result per client."
         )
-    sizes: Any = np.array([[0], [len(_labels_of(examples))]], np.int32)
+    sizes: Any = np.array([[0], [len(_labels_of("score(examples)", examples))]], np.int32)
+    _validate.at_least_one("score", "batch_size", batch_size, "a good start is 256")
     return score_clients(metrics, model, params, Population(examples, *sizes), batch_size=batch_size, pooled=True)
 
 
@@ -77,9 +78,9 @@ def score_clients(
     Returns:
       `{name: [N]}`, with NaN where a metric is not defined, as the AUC of one class; with `pooled`, `{name: []}`.
     """
-    _validate.at_least_one("score", "batch_size", batch_size, "a good start is 32")
+    _validate.at_least_one("score_clients", "batch_size", batch_size, "a good start is 32")
     _validate.parts("score_clients", population=population)
-    named, rows = by_name(metrics), len(_labels_of(population.examples))
+    named, rows = by_name(metrics), len(_labels_of("score_clients(population)", population.examples))
     batch_size = _linked.at_once(population.examples, batch_size, by_client=len(population.size) > 1)
     if _validate.is_concrete(population.size):
         sizes = np.asarray(population.size)
@@ -112,9 +113,9 @@ def adapted(work: ClientWork) -> Callable[[tuple[Tree, Population, jax.Array], j
     return personal
 
 
-def _labels_of(examples: Tree) -> Any:
+def _labels_of(where: str, examples: Tree) -> Any:
     if not isinstance(examples, Mapping) or "y" not in examples:
-        raise ValueError("score(examples): the examples have no labels. Give a dict with the labels under 'y'.")
+        raise ValueError(f"{where}: the examples have no labels. Make them a dict with the labels under 'y'.")
     return examples["y"]
 
 
@@ -136,7 +137,8 @@ def _predicted(
         outputs, y = outputs_of(params, batch), batch["y"]
         if not hasattr(outputs, "shape"):
             raise ValueError(
-                f"score(model): the model returns a {type(outputs).__name__}. Let it return one array of logits."
+                f"The model cannot be scored, since it returns a {type(outputs).__name__}. Let it return one array of "
+                "logits."
             )
         shapes.append(outputs.shape[1:])
         if keeps_outputs:

@@ -133,12 +133,13 @@ def stream(
         return watching_absence(moments, algorithm, source, rounds)
     slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))  # on each device
     enough = max(int(np.sort(source.size)[-slots:].sum(dtype=np.int64)), 1)
-    capacity = enough if capacity is None else capacity
+    given, capacity = capacity, enough if capacity is None else capacity
     _validate.at_least_one("stream", "capacity", capacity, f"{enough} is enough for any cohort")
     if capacity * devices > _MOST_ROWS:
         raise ValueError(
-            f"stream(capacity={capacity}): {devices} buffers of that many rows are more than int32 can count (2^31 - 1 "
-            "rows in all). Lower capacity, or sample fewer clients per round."
+            f"stream(capacity={given}): the buffers for a cohort would have {capacity * devices} rows in all, more "
+            f"than int32 can count (2^31 - 1). Give a capacity of at most {_MOST_ROWS // devices}, and sample fewer "
+            "clients per round if a cohort needs more."
         )
 
     def make(t: int) -> Cohort | None:

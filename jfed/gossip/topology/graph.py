@@ -92,7 +92,7 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
         "To trace the weights, give the edges separately as a fixed adjacency matrix, as in from_graph(adjacency, "
         "weights=lambda adjacency: matrix)"
     )
-    _validate.has_value("from_matrix", "matrix", matrix, cure)
+    _validate.has_value("from_matrix", "matrix", matrix, cure, decides="which edges the graph has")
     if hasattr(matrix, "tocoo"):
         rounds = [matrix]
     elif isinstance(matrix, list | tuple) and all(hasattr(one, "tocoo") for one in matrix):
@@ -173,7 +173,7 @@ def of_weights(name: str, source: np.ndarray, matrix: Any) -> Topology:
     me = np.arange(source.shape[1])
     if matrix.shape != (me.size, me.size):
         raise ValueError(
-            f"weights(heard): the function given as weights= returned the shape {matrix.shape}. Let it return a mixing "
+            f"{name} graph: the function given as weights= returned the shape {matrix.shape}. Let it return a mixing "
             f"matrix of shape [{me.size}, {me.size}]."
         )
     return of_slots(name, matrix[me, me][None], [source], [matrix[me[None], source]])
@@ -358,9 +358,7 @@ def check_rows(where: str, topology: Topology) -> None:
     if not can_be_checked(where, topology):
         return
     sums = topology.own + topology.weight.sum(1)
-    _check_sums(
-        where, topology, "row", sums, "use the method gossip.push_sum, for which only the columns must add up to 1"
-    )
+    _check_sums(where, topology, "row", sums, "On a directed graph, use weights=topology.uniform")
 
 
 def check_columns(where: str, topology: Topology) -> None:
@@ -370,7 +368,7 @@ def check_columns(where: str, topology: Topology) -> None:
     sums = topology.own.copy()
     for t, slots in enumerate(topology.source):
         np.add.at(sums[t], slots, topology.weight[t])
-    _check_sums(where, topology, "column", sums, "use weights=topology.push for a directed graph")
+    _check_sums(where, topology, "column", sums, "For push-sum, weights=topology.push works on any graph")
 
 
 def check_keeps(where: str, topology: Topology) -> None:
@@ -420,7 +418,7 @@ def _check_sums(where: str, topology: Topology, what: str, sums: np.ndarray, cur
     if wrong := _wrong_sum(sums):
         raise ValueError(
             f"{where}(topology={topology.name!r}): in the mixing matrix, {what} {wrong}. Use weights whose {what}s add "
-            f"up to 1, such as weights=topology.metropolis, or {cure}."
+            f"up to 1, such as weights=topology.metropolis on an undirected graph. {cure}."
         )
 
 

@@ -26,6 +26,7 @@ from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, unifor
 Weights = Callable[[np.ndarray], np.ndarray]
 """`adjacency [n, n] bool -> W [n, n] float64`; entry [i, j] tells whether i receives from j."""
 
+_EDGES = "the edges of the graph, which are drawn before compilation"
 _ONE_GRAPH = "Give a Python number, and build a separate graph for each value that you want to try"
 
 ATTEMPTS = 100
@@ -197,7 +198,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int, weights: Weights = met
     (1, 4, 6)
     """
     _whole("erdos_renyi", n=n)
-    _validate.has_value("erdos_renyi", "probability", probability, _ONE_GRAPH)
+    _validate.has_value("erdos_renyi", "probability", probability, _ONE_GRAPH, decides=_EDGES)
     _validate.within("erdos_renyi", "probability", probability, 0, 1, "a good start is 2 ln(n) / n")
 
     def draw(rng: np.random.Generator) -> np.ndarray:
@@ -221,10 +222,15 @@ def random_regular(n: int, degree: int, *, seed: int, weights: Weights = metropo
     0.25 [3 3 3 3 3 3 3 3 3 3]
     """
     _whole("random_regular", n=n, degree=degree)
-    if degree >= n or n * degree % 2:
+    if degree >= n:
         raise ValueError(
-            f"random_regular(n={n}, degree={degree}): degree must be below n, and the product n * degree must be even. "
-            "Change n or degree so that both hold."
+            f"random_regular(n={n}, degree={degree}): degree must be below n, since a peer has at most n - 1 "
+            "neighbours. Lower degree, or use more peers."
+        )
+    if n * degree % 2:
+        raise ValueError(
+            f"random_regular(n={n}, degree={degree}): n * degree must be even, since each edge has two ends. Use an "
+            "even degree or an even n."
         )
     fewer = min(degree, n - 1 - degree)
 
@@ -250,7 +256,7 @@ def small_world(n: int, neighbours: int, rewire: float, *, seed: int, weights: W
     4
     """
     _whole("small_world", n=n, neighbours=neighbours)
-    _validate.has_value("small_world", "rewire", rewire, _ONE_GRAPH)
+    _validate.has_value("small_world", "rewire", rewire, _ONE_GRAPH, decides=_EDGES)
     _validate.within("small_world", "rewire", rewire, 0, 1, "a good start is 0.1")
     if neighbours >= n or neighbours % 2:
         raise ValueError(
@@ -293,7 +299,7 @@ def geometric_positions(n: int, radius: float, *, seed: int) -> np.ndarray:
      [0.04 0.02]]
     """
     _whole("geometric", n=n)
-    _validate.has_value("geometric", "radius", radius, _ONE_GRAPH)
+    _validate.has_value("geometric", "radius", radius, _ONE_GRAPH, decides=_EDGES)
     _validate.positive("geometric", "radius", radius, "a good start is 0.3")
     given, enough = f"geometric(n={n}, radius={radius})", np.sqrt(2 * np.log(n) / (np.pi * n))
     return _connected(
@@ -355,7 +361,11 @@ def _of_sources(where: str, name: str, sources: Sequence[np.ndarray], weights: W
     try:
         graph.check_columns(where, topology)
     except ValueError:
-        graph.check_rows(where, topology)
+        if row := graph._wrong_sum(topology.own + topology.weight.sum(1)):
+            raise ValueError(
+                f"{where}(weights=...): in the matrix that this function returns, row {row}, and the columns do not "
+                "add up to 1 either. Divide each row by its sum, or use weights=topology.uniform."
+            ) from None
     return topology
 
 

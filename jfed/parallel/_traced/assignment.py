@@ -83,8 +83,8 @@ def _named_cuts(
     layers = _validate.listed(layers)
     if len(layers) != stages - 1:
         raise ValueError(
-            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages, so it needs {stages - 1} cuts. Name the "
-            f"{stages - 1} layers at which the second and later stages begin."
+            f"on_mesh(cuts={layers!r}): the pipeline has {stages} stages, so cuts must have the length {stages - 1}. "
+            "For each stage after the first, name the layer at which it begins."
         )
     cuts = [0]
     for layer in layers:

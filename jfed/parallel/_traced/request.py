@@ -51,9 +51,7 @@ class Request(NamedTuple):
 def check_batch(request: Request, batch: Tree, axes: Sequence[str]) -> None:
     """Raises a `ValueError` unless microbatches and axes divide a batch."""
     holders = math.prod(map(request.size, axes))
-    why = f"the examples must be divided into {request.microbatches} equal microbatches"
-    if axes:
-        why = f"the mesh's axes {tuple(axes)} split the batch over {holders} devices, and on each device {why}"
+    why = _workers.why_divided(holders, request.microbatches)
     _workers.check_length("on_mesh", batch, holders * request.microbatches, why)
 
 

@@ -173,8 +173,8 @@ def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradi
     if needed > memory * _ROUNDING:
         raise ValueError(
             f"on_mesh(memory={memory:g}): a device needs {needed} bytes, because it also gets copies of weights that "
-            "several stages use, such as a tied embedding or weights in a penalty of the loss. Raise memory, or remove "
-            "the penalty and decay weights in the optimizer."
+            "several stages use, such as a tied embedding. Raise memory to that number. If the loss has an L2 penalty, "
+            "which uses all weights, use weight decay in the optimizer instead."
         )
 
 

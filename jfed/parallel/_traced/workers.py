@@ -211,9 +211,9 @@ def planned(step: Algorithm, mesh: Mesh, count: int, *, compresses: bool) -> Wor
     """Makes `count` workers for `diloco` and its variants, which must get the loss and the optimizer of the plan."""
     if has_fixed_seed(step):
         raise ValueError(
-            "diloco(inner=...): this optimizer draws random numbers from a fixed seed, so these workers would all draw "
-            "the same numbers. Split workers only by tensor parallelism, or use an optimizer that keeps a key in its "
-            "state, as optax.add_noise does."
+            "compare: the workers' optimizer draws random numbers from a fixed seed, which would be the same for all "
+            "workers on this mesh. Split each worker only with tensor= (no pipe= or data parallelism), or use an "
+            "optimizer that keeps a key in its state, as optax.add_noise does."
         )
     steps = PlannedWorkers(step, mesh, count, compresses=compresses)
     return Workers(count, WORKERS, mesh, steps.specs_of, sharing=count // mesh.shape[WORKERS], planned=steps)

@@ -20,7 +20,7 @@ from jfed._training._keys import portable
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import check_elementwise
 from jfed.parallel.hybrid.models import Dense, HybridModel, HybridParams, Scheme, Turns, dense_layers, in_parts
-from jfed.parallel.layers.layered import divides
+from jfed.parallel.layers._sizes import check_split
 from jfed.parallel.mesh._placement import placed
 from jfed.parallel.replicated import _losses, _workers
 from jfed.tree import wide
@@ -151,10 +151,15 @@ def _hybrid(
     same, dense_optimizer = dense_optimizer is None, optimizer if dense_optimizer is None else dense_optimizer
     dense_optimizer = _optimizer.transform_of(where, "dense_optimizer", dense_optimizer)
     mean = _workers.mean(where, team, all_reduce, None)
-    if not isinstance(model, HybridModel) or not callable(model.features) or not callable(loss):
+    if not isinstance(model, HybridModel) or not callable(model.features):
         raise ValueError(
-            f"{where}(model={model!r}, loss={loss!r}): one of these arguments has the wrong type. Give a HybridModel "
-            "such as alexnet() as model, and a function (logits, labels) as loss."
+            f"{where}(model={_validate.shown(model)}): it needs a model with a function `features` and dense layers "
+            "after it. Give a HybridModel such as alexnet()."
+        )
+    if not callable(loss):
+        raise ValueError(
+            f"{where}(loss={_validate.shown(loss)}): it must be a function of (logits, labels). Give one such as "
+            "optax.softmax_cross_entropy_with_integer_labels."
         )
     turns = scheme(team.count) if callable(scheme) else None
     if not isinstance(turns, Turns):
@@ -229,7 +234,8 @@ def _check_layers(where: str, params: HybridParams, axis_name: Any, n: int) -> N
                 "bias of shape [outputs]."
             )
         inputs = kernel.shape[1]
-        divides(f"{where}: dense[{i}]", {axis_name: n}, axis_name, units=inputs)
+        fix = f"Give that layer a multiple of {n} units, or use a number of workers that divides {inputs}"
+        check_split(where, inputs, f"units of params.dense[{i}]", axis=axis_name, devices=n, fix=fix)
 
 
 def _split(team: _workers.Workers, dense: tuple[Dense, ...]) -> tuple[Dense, ...]:

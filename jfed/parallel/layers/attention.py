@@ -34,8 +34,8 @@ from jfed._axis import permute, shifted, with_gradient
 from jfed.core import Tree
 from jfed.models._attention import Standard, attend, blocks
 from jfed.models._attention.standard import formula as standard_formula
+from jfed.parallel.layers._sizes import check_split
 from jfed.parallel.layers.conjugate import exchanged, index, size
-from jfed.parallel.layers.layered import divides
 from jfed.tree import select
 
 
@@ -134,9 +134,9 @@ def zigzag_attention(q: jax.Array, k: jax.Array, v: jax.Array, axis_name: str | 
         return _by_heads(q, k, v, None, _CONSECUTIVE)
     if q.shape[1] % 2:
         raise ValueError(
-            f"zigzag_attention(tokens={q.shape[1]}): each of the {size(axis_name)} devices of axis {axis_name!r} needs "
-            f"an even number of tokens. Use a total sequence length that is a multiple of {2 * size(axis_name)}, or "
-            "use ring_attention."
+            f"zigzag_attention: each of the {size(axis_name)} devices of the axis {axis_name!r} has {q.shape[1]} "
+            "tokens, but needs an even number. Use a total sequence length that is a multiple of "
+            f"{2 * size(axis_name)}, or use ring_attention."
         )
     parts = _to_zigzag(jnp.concatenate([q, k, v], axis=-1), axis_name)
     q, k, v = jnp.split(parts, 3, axis=-1)
@@ -170,7 +170,9 @@ def all_to_all_attention(
     _check_shapes("all_to_all_attention", q, k, v)
     if axis_name is None:
         return attention(q, k, v)
-    divides("all_to_all_attention", {axis_name: size(axis_name)}, axis_name, heads_of_a_device=q.shape[2])
+    n = size(axis_name)
+    fix = f"Use a multiple of {n} heads (per device, if tensor parallelism splits them too), or use ring_attention"
+    check_split("all_to_all_attention", q.shape[2], "attention heads", axis=axis_name, devices=n, fix=fix)
     return exchanged(attention(*(exchanged(x, axis_name, 2, 1) for x in (q, k, v))), axis_name, 1, 2)
 
 

@@ -140,10 +140,15 @@ def mixture_of_experts(
 def _groups_here(groups: int, tokens: int, axes: Axes) -> int:
     """The number of an example's groups on this device."""
     parts = size(axes.sequence)
-    if groups % parts or tokens * parts % groups:
+    if groups % parts:
         raise ValueError(
-            f"mixture_of_experts(groups={groups}): groups must be a multiple of the {parts} devices that split the "
-            f"sequence, and must divide its {tokens * parts} tokens. Use such a number, for example groups={parts}."
+            f"mixture_of_experts(groups={groups}): {parts} devices split the sequence, and each needs the same number "
+            f"of groups. Use a multiple of {parts}, such as groups={parts}."
+        )
+    if tokens * parts % groups:
+        raise ValueError(
+            f"mixture_of_experts(groups={groups}): a sequence of {tokens * parts} tokens cannot be divided into "
+            f"{groups} equal groups. Use a divisor of {tokens * parts}, such as groups={parts}."
         )
     return groups // parts
 

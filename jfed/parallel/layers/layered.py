@@ -107,6 +107,6 @@ def divides(where: str, sizes: Mapping[str, int], axis: str, **dimension: int) -
     if length % n or not length:
         raise ValueError(
             f"{where}({name}={length}): the mesh's axis {axis!r} has {n} devices, and {length} cannot be split evenly "
-            f"over them. Change this size to a multiple of {n}, such as {name}={-(-max(length, 1) // n) * n}, or "
+            f"over them. Change {name} to a multiple of {n}, such as {name}={-(-max(length, 1) // n) * n}, or "
             "change the size of that axis."
         )

@@ -22,7 +22,7 @@ from jax.sharding import PartitionSpec
 from jfed import _validate
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate, tensor
-from jfed.parallel.layers.layered import divides
+from jfed.parallel.layers._sizes import check_split
 
 
 class Network(NamedTuple):
@@ -148,9 +148,11 @@ def _network(where: str, names: list[str], kernels: list[tuple[int, ...]], input
         return x
 
     def check_fn(sizes: dict[str, int]) -> None:
+        n = sizes.get("tensor", 1)
+        fix = f"Make that width a multiple of {n}, or give the axis a size that divides the width"
         for name, layer in layers.items():
             side, axis = ("outputs", -1) if layer.split == "column" else ("inputs", -2)
-            divides(where, sizes, "tensor", **{f"{side}_of_{name}": layer.kernel[axis]})
+            check_split(where, layer.kernel[axis], f"{side} of its layer {name!r}", axis="tensor", devices=n, fix=fix)
 
     return Network(init_fn, apply_fn, {name: _specs(layer) for name, layer in layers.items()}, check_fn)
 

@@ -22,7 +22,8 @@ from jfed.models.published import forward
 from jfed.models.published._sharding import BY_INPUTS, BY_OUTPUTS
 from jfed.models.published.loading import Pretrained
 from jfed.parallel.layers import conjugate, tensor
-from jfed.parallel.layers.layered import Axes, Functions, Layered, Parts, divides
+from jfed.parallel.layers._sizes import check_split
+from jfed.parallel.layers.layered import Axes, Functions, Layered, Parts
 
 _EVEN = 8  # a vocabulary whose size is a multiple is stored in parts
 
@@ -36,13 +37,18 @@ def published(model: Pretrained) -> Layered:
     if not isinstance(model, Pretrained):
         raise ValueError(
             f"published(model={type(model).__name__}): it needs a complete pretrained model, without adapters or "
-            "wrappers. Pass the result of models.pretrained(name)."
+            "wrappers. Load it with model, params = models.pretrained(name), and pass only that model."
         )
     architecture, shapes = model.architecture, jax.eval_shape(model.init, jax.random.key(0))
-    if architecture.head == "none" or architecture.dropout:
+    if architecture.head == "none":
         raise ValueError(
-            f"published({model}): the model must have an output head and no dropout. Load it with "
-            "models.pretrained(name, dropout=0.0), and add classes= if it has no head."
+            f"published({model}): the model has no output head, so it has no loss to train on. Load it with "
+            "models.pretrained(name, classes=...) to add a classification head."
+        )
+    if architecture.dropout:
+        raise ValueError(
+            f"published({model}): the model has dropout, which parallel.published does not support. Load it with "
+            "models.pretrained(name), without dropout=."
         )
     names = forward.block_names(architecture)
     size = 0 if architecture.side else shapes["embed"]["tokens"]["embedding"].shape[0]
@@ -66,10 +72,15 @@ def published(model: Pretrained) -> Layered:
         return PartitionSpec("tensor") if split else PartitionSpec()
 
     def check_fn(sizes: dict[str, int]) -> None:
-        divides("published", sizes, "tensor", key_heads=architecture.key_heads)
-        divides("published", sizes, "tensor", hidden_units=shapes["block_0"]["mlp_out"]["kernel"].shape[0])
+        lengths = {
+            "key-value heads of the model": architecture.key_heads,
+            "hidden units of each MLP": shapes["block_0"]["mlp_out"]["kernel"].shape[0],
+        }
         if size and size % _EVEN == 0:
-            divides("published", sizes, "tensor", vocabulary_size=size)
+            lengths["tokens of the vocabulary"] = size
+        for what, length in lengths.items():
+            fix = f"Give that axis a size that divides {length}"
+            check_split("published(model)", length, what, axis="tensor", devices=sizes.get("tensor", 1), fix=fix)
 
     specs = jax.tree.map_with_path(spec, jax.eval_shape(split_fn, shapes))
     layered = Layered(

@@ -29,7 +29,7 @@ from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate
-from jfed.parallel.layers.layered import divides
+from jfed.parallel.layers._sizes import check_split
 
 
 def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
@@ -133,7 +133,9 @@ def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> ja
     """
     if axis_name is None:
         return product(x, kernel).astype(x.dtype)
-    divides("matmul_scatter", {axis_name: lax.axis_size(axis_name)}, axis_name, tokens=x.shape[-2])
+    n = lax.axis_size(axis_name)
+    fix = f"Pad the second-to-last dimension of x to a multiple of {n}"
+    check_split(f"matmul_scatter(x of shape {x.shape})", x.shape[-2], "tokens of x", axis=axis_name, devices=n, fix=fix)
     return _axis.with_gradient(_ring_scatter, _matmul_scatter_backward, x, kernel, axis_name=axis_name)
 
 

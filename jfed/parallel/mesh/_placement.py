@@ -17,9 +17,10 @@ from jfed import _reverse, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.core import Tree
-from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts, divides
+from jfed.parallel.layers._sizes import check_split
+from jfed.parallel.layers.layered import AXES, Axes, Functions, Layered, Parts
 from jfed.parallel.replicated._losses import check_rows
-from jfed.parallel.replicated._workers import check_length
+from jfed.parallel.replicated._workers import check_length, why_divided
 from jfed.parallel.schedules import Schedule, check, one_f_one_b
 from jfed.tree import wide
 
@@ -71,9 +72,8 @@ def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bo
     needed = sizes.get("pipe", 1) * chunks
     if model.layers % needed:
         raise ValueError(
-            f"{where}(layers={model.layers}): the mesh's axis 'pipe' has {sizes.get('pipe', 1)} devices with {chunks} "
-            f"stages each, and the layers cannot be split evenly over these stages. Use a multiple of {needed} layers, "
-            "or change the size of that axis."
+            f"{where}(model of {model.layers} layers): the layers cannot be split evenly over the {needed} pipeline "
+            f"stages. Build the model with a multiple of {needed} layers, or change the size of the mesh's axis 'pipe'."
         )
 
     def split(params: Tree) -> Parts:
@@ -160,13 +160,11 @@ def _one_loss_each(where: str, functions: Functions) -> Functions:
 
 def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
     """PartitionSpecs of a batch [B, ...], or [B, T, ...] if tokens are split; a `ValueError` if it cannot be split."""
-    devices = (
-        f"the mesh's axes {placing.batch_axes} have {placing.holders} devices, and each divides its share of the batch "
-        f"into {microbatches}"
-    )
-    check_length(where, batch, placing.holders * microbatches, f"{devices} equal microbatches")
+    check_length(where, batch, placing.holders * microbatches, why_divided(placing.holders, microbatches))
+    n = placing.mesh.shape.get("sequence", 1)
     for length in {x.shape[1] for x in jax.tree.leaves(batch) if x.ndim > 1}:
-        divides(where, placing.mesh.shape, "sequence", tokens=length)
+        fix = f"Pad or cut the sequences to a multiple of {n} tokens"
+        check_split(where, length, "tokens of each sequence in the batch", axis="sequence", devices=n, fix=fix)
     tokens = ("sequence",) if "sequence" in placing.mesh.shape else ()
     return jax.tree.map(lambda x: PartitionSpec(placing.batch_axes or None, *(tokens if x.ndim > 1 else ())), batch)
 

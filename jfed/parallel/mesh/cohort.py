@@ -91,9 +91,9 @@ def split_model(
         )
         if have != want:
             raise ValueError(
-                f"split_model(params={dict(want)}): the method's own model is {dict(have)}, which differs from params, "
-                "so the partition specs of params do not apply to it. Use a method that trains one model with the "
-                "shapes of params, such as fedavg."
+                "split_model(algorithm): the method's model has other arrays than the params given to init, so their "
+                f"partition specs do not apply to it ({dict(have)} instead of {dict(want)}). Use a method that trains "
+                "one model with the shapes of params, such as fedavg."
             )
         return started(algorithm.init, params, specs_of, mesh)
 

@@ -177,7 +177,11 @@ def on_mesh(
     _validate.flags(where, fully_sharded=fully_sharded, recompute=recompute, stacked=stacked, gather_once=gather_once)
     _validate.flags(where, gradient_norm=gradient_norm)
     _validate.has_value(
-        where, "memory", memory, "Give the bytes that each device may use as a Python number, such as 8e9"
+        where,
+        "memory",
+        memory,
+        "Give the bytes that each device may use as a Python number, such as 8e9",
+        decides="where the model is cut into stages, before compilation",
     )
     if _validate.is_concrete(fill) and (np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu"):
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")

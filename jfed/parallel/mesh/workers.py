@@ -55,10 +55,15 @@ def islands(
     mesh = _explicit.free(mesh)
     inside = {name for spec in jax.tree.leaves(specs) for names in axes_of(spec) for name in names}
     between = tuple(name for name in mesh.axis_names if name not in inside)
-    if not between or inside - set(mesh.axis_names):
+    if unknown := sorted(inside - set(mesh.axis_names)):
         raise ValueError(
-            f"islands(specs that name {sorted(inside)}): the specs may only name axes of the mesh {mesh.axis_names}, "
-            "and the workers need an axis of their own. Name only axes of the mesh, and leave at least one axis unused."
+            f"islands(specs=...): a spec names the axis {unknown[0]!r}, but the mesh has only the axes "
+            f"{mesh.axis_names}. Use one of these names."
+        )
+    if not between:
+        raise ValueError(
+            f"islands(mesh with the axes {mesh.axis_names}): the model is split along every axis, so no axis is left "
+            "for the workers. Add an axis for them, as in mesh.make((2, 4), ('workers', 'tensor'))."
         )
     count = math.prod(mesh.shape[name] for name in between)
     shapes = jax.eval_shape(lambda: params)

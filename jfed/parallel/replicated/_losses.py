@@ -101,8 +101,8 @@ def check_parts(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.
             messages.DoubtfulTraining,
             f"{where}(loss=...): in this loss the examples influence each other, or it is not a plain mean over them, "
             f"so splitting a batch into {parts} parts changes its gradient",
-            "Let the loss return a pair (total, count), such as the sum over tokens and their number, or set "
-            "separate=True to treat each part as a batch of its own",
+            "For a mean over tokens, let the loss return a pair (total, count). For batch normalisation and the like, "
+            "set separate=True to treat each part as a batch of its own",
         )
     else:
         refuse_sum(where, loss, params, batch, key, parts)

@@ -162,18 +162,23 @@ def check_length(where: str, batch: Tree, parts: int, why: str) -> None:
             "dimension. Give every array one row per example."
         )
     (length,) = lengths
-    if length % parts or not length:
+    if not length:
+        raise ValueError(f"{where}(batch of 0): the batch has no examples. Use a batch size of at least {parts}.")
+    if length % parts:
         raise ValueError(f"{where}(batch of {length}): {why}. Use a batch size that is a multiple of {parts}.")
+
+
+def why_divided(shares: int, parts: int, *, among: str = "devices", what: str = "microbatches") -> str:
+    """The `why` of `check_length` for a batch of which each device or worker divides its share into parts."""
+    if shares == 1:
+        return f"the batch must be divided evenly into {parts} {what}"
+    why = f"the batch must be split evenly over {shares} {among}"
+    return why if parts == 1 else f"{why}, and each share into {parts} {what}"
 
 
 def split_batch(where: str, workers: Workers, batch: Tree, parts: int, what: str) -> Tree:
     """Splits a batch [B, ...] over workers: [n, parts, B / (n parts), ...]."""
-    check_length(
-        where,
-        batch,
-        workers.count * parts,
-        f"the batch is divided into equal parts for {workers.count} workers times {parts} {what}",
-    )
+    check_length(where, batch, workers.count * parts, why_divided(workers.count, parts, among="workers", what=what))
     return jax.tree.map(lambda x: x.reshape(workers.count, parts, -1, *x.shape[1:]), batch)
 
 

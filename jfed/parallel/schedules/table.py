@@ -180,9 +180,10 @@ def _check_table(schedule: Schedule) -> None:
         if wrong.size:
             t, r = wrong[0]
             where = f"schedule({name}[{t}, {r}]={table[t, r]})"
+            allowed = "0" if limit == 1 else f"a number from 0 to {limit - 1}"
             raise ValueError(
                 f"{where}: the entry for tick {t} of device {r} ({_named(schedule, t, r)}) is out of range. Set {name} "
-                f"there to a number from 0 to {limit - 1}."
+                f"there to {allowed}."
             )
 
 
