@@ -586,7 +586,7 @@ def test_one_client_of_two_thousand_examples_trains_beside_two_thousand_of_one()
         ),
         (
             lambda: draw(availability.available(3, lambda key, ids, t: t == 0, steps=steps), KEYS[:1]),
-            r"is_available\): it returned an array of shape \(\) for 12 clients. Return a boolean array",
+            r"is_available\): it returned an array of shape \(\) and dtype bool for 12 clients. Return a boolean array",
         ),
         (lambda: availability.bernoulli(1.5), r"bernoulli\(probability=1.5\): .* in \[0, 1\], or one for each client"),
         (lambda: availability.bernoulli([0.5, np.nan]), r"bernoulli\(probability=float64\[2\]\)"),

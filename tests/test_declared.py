@@ -51,7 +51,7 @@ def test_heterofl_gives_untrained_weights_the_variance_of_its_widest_sub_model(r
 @pytest.mark.parametrize(("rank", "guess"), [(2, "LoRA matrices"), (5, "ordinary weights")])
 def test_undeclared_matrices_named_a_and_b_are_a_guess_that_is_shown(rank, guess):
     params = {"mine": {"a": np.ones((4, rank), np.float32), "b": np.ones((rank, 3), np.float32)}}
-    with pytest.warns(messages.DoubtfulTraining, match=f"taken for {guess}"):
+    with pytest.warns(messages.DoubtfulTraining, match=f"treated as {guess}"):
         guessed = jax.eval_shape(algorithms.ffa_lora(WORK).init, params)
     assert guessed == jax.eval_shape(algorithms.ffa_lora(WORK, whole_model=rank == 5).init, params)
 

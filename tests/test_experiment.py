@@ -466,7 +466,7 @@ def test_a_lost_process_is_named_with_what_resumes_the_run(tmp_path, monkeypatch
         run_it(tmp_path / "alone")
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     with pytest.raises(
-        ConnectionError, match="another process of this run is gone.*reset by peer.*--resume, from round 0"
+        ConnectionError, match="lost contact with another process.*reset by peer.*--resume.* from round 0"
     ):
         run_it(tmp_path / "two")
 

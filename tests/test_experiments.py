@@ -150,7 +150,7 @@ def test_a_run_that_was_killed_goes_on_and_only_if_told_to(name, tmp_path):
     out = tmp_path / "run"
     options = ["--smoke", "--seeds", "2", "--out", str(out)]
     first = run_here(name, *options)
-    assert "continue it with --resume or choose another --out" in fails_here(name, *options)
+    assert "(--resume on the command line), or choose another folder" in fails_here(name, *options)
 
     parts = sorted(out.glob("*/summary.json"))
     parts[-1].unlink()  # as if killed before the last was done
@@ -193,11 +193,11 @@ def test_a_script_in_a_process_of_its_own_ends_in_one_line(tmp_path):
 @pytest.mark.parametrize(
     ("command", "words"),
     [
-        ("four_types --model lenet5 --hidden 50", "--hidden: it has no use with --model"),
-        ("fedprox_stragglers --data heart --mnist-rounds 100", "--mnist-rounds: it has no use with --data"),
-        ("niid_bench --data heart --side 14", "--side: it has no use with --data"),
+        ("four_types --model lenet5 --hidden 50", "--hidden: this option has no effect when --model"),
+        ("fedprox_stragglers --data heart --mnist-rounds 100", "--mnist-rounds: this option has no effect when --data"),
+        ("niid_bench --data heart --side 14", "--side: this option has no effect when --data"),
         ("contributions --num-clients 5", "heart has 4 clients of its own"),
-        ("personalisation --label outcome", "--label: it names a column of a table"),
+        ("personalisation --label outcome", "--label: this option names a column of a table"),
         ("diloco --length 32", "no use without --model"),
         ("diloco --model gpt2 --width 32", "no use with --model"),
         ("diloco --model gpt2 --mesh workers=2,model=4 --workers 4", "it counts the workers"),

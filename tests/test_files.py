@@ -68,7 +68,7 @@ def archive(kind):
 )
 def test_an_archive_is_called_one_and_not_a_damaged_file(tmp_path, kind, told):
     (tmp_path / "femnist").write_bytes(archive(kind))
-    with pytest.raises(ValueError, match=f"femnist: is {told}; unpack it, and name the file"):
+    with pytest.raises(ValueError, match=f"femnist: this file is {told}. Unpack it, and give the path"):
         data.read_leaf(tmp_path / "femnist")
 
 

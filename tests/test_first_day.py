@@ -95,7 +95,7 @@ MISTAKES = {
     "a model for metrics": (lambda: evaluate(MODEL), "such as models.metrics(model)"),
     "a loss for metrics": (lambda: evaluate(LOSS), "as models.metrics(model) does"),
     "metrics not called": (lambda: evaluate(models.metrics), "such as models.metrics(model)"),
-    "apply for metrics": (lambda: evaluate(MODEL.apply), "this function treats it as an array"),
+    "apply for metrics": (lambda: evaluate(MODEL.apply), "the metrics function treats it as an array"),
     "a model for a loss": (lambda: train(loss=MODEL), "such as models.cross_entropy(model)"),
     "metrics for a loss": (lambda: train(loss=METRICS), "such as models.cross_entropy(model)"),
     "a loss without a key": (lambda: train(loss=lambda params, batch: 0), "a function of (params, batch, key)"),
@@ -217,7 +217,7 @@ def test_losses_of_the_kit_keep_double_precision():
         (lambda values: values[:, None], r"drop the last axis with \[:, 0\]"),
         (lambda values: values[:, None] - values[None], "reshape labels that broadcast"),
         (lambda values: (values, values > 1), "a loss returns nothing else"),
-        (lambda values: (values, [values]), "return nothing else"),
+        (lambda values: (values, [values]), "return only the losses"),
     ],
 )
 def test_a_loss_of_another_shape_is_told_what_to_change(change, cure):

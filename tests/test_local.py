@@ -247,17 +247,17 @@ INSIDE = optax.chain(optax.clip(1.0), optax.MultiSteps(optax.sgd(0.5), 2).gradie
         (lambda: trained(optimizer=INSIDE), "make MultiSteps the outermost"),
         (
             lambda: trained(optimizer=optax.lbfgs()),
-            r"sgd\(optimizer\): it needs other arguments than a gradient, anchor.*value_fn",
+            r"sgd\(optimizer\): its update function needs arguments.*value_fn.*only a gradient, anchor",
         ),
         (
             lambda: trained(optimizer=optax.MultiSteps(optax.lbfgs(), 2)),
-            "needs other arguments.*value_fn",
+            "needs arguments that jfed does not pass.*value_fn",
         ),
-        (lambda: trained(optimizer=optax.contrib.sam(optax.sgd(0.1), optax.sgd(0.1))), "Use another optimizer, such"),
-        (lambda: trained(optimizer=optax.lookahead(optax.sgd(0.1), 2, 0.5)), "Use another optimizer, such"),
+        (lambda: trained(optimizer=optax.contrib.sam(optax.sgd(0.1), optax.sgd(0.1))), "that needs nothing else"),
+        (lambda: trained(optimizer=optax.lookahead(optax.sgd(0.1), 2, 0.5)), "that needs nothing else"),
         (lambda: trained(lambda *a: problem.loss(*a).mean()), "must return one value per example, shape .4,."),
         (lambda: trained(lambda *a: (problem.loss(*a), 1.0)), "must return one value per example, shape .4,."),
-        (lambda: trained(lambda p, batch, key: batch["pixels"]), "examples with 'x', 'y'.*look up 'pixels'"),
+        (lambda: trained(lambda p, batch, key: batch["pixels"]), "examples with 'x', 'y'.*looks up 'pixels'"),
         (
             lambda: trained(lambda p, *rest: problem.loss(p["net"], *rest), {"net": PARAMS, "count": jnp.int32(0)}),
             "params.'count'. has dtype int32 and cannot be trained",

@@ -43,7 +43,7 @@ def test_no_command_is_left_out():
 def test_the_command_runs_and_prints_a_table(page, line, machine, tmp_path, monkeypatch):
     printed = manual.run(page, line, tmp_path, monkeypatch, machine)
     if "--debug" in line:
-        assert "All is finite" in printed and not (tmp_path / "runs").exists()
+        assert "No NaN or infinity was found" in printed and not (tmp_path / "runs").exists()
     elif "--dry-run" in line:
         assert "the memory of the fullest device" in printed and not (tmp_path / "runs").exists()
     elif line.startswith("profile"):

@@ -24,7 +24,7 @@ def test_a_mesh_may_take_some_devices_along_several_axes():
 @pytest.mark.parametrize(
     ("shape", "names", "message"),
     [
-        ((), (), "there must be an axis"),
+        ((), (), "needs at least one axis"),
         ((9,), ("clients",), "needs 9 devices and there are 8"),
         ((2, 2), ("a",), "one name for each"),
     ],

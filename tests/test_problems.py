@@ -103,7 +103,7 @@ def test_sparse_rows_multiply_like_dense_ones_in_value_and_gradient(kernels, vec
 @pytest.mark.parametrize(
     ("clients", "words"),
     [
-        (CLIENTS._replace(examples={"x": X, "y": np.arange(80) % 3}), "two different labels, and these have 3"),
+        (CLIENTS._replace(examples={"x": X, "y": np.arange(80) % 3}), "exactly two classes, but the data have 3"),
         (CLIENTS._replace(examples={"x": X * np.nan, "y": Y}), "not finite"),
         (CLIENTS._replace(size=np.array([10, 0, 30])), "client 1 has no examples"),
     ],

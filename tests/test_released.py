@@ -291,7 +291,7 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
 def resumed(folder, release, **changes):
     """Resumes a folder under strict; those that hold a wrong or doubtful result say so, and go on as they began."""
     if folder.name == "dp_fedavg":
-        with pytest.warns(messages.NoPrivacyGuarantee, match="4 clients make delta 0.22"):
+        with pytest.warns(messages.NoPrivacyGuarantee, match="default delta.* is 0.22 for 4 clients"):
             return comparisons.compare(folder, **changes)
     if folder.name.startswith("budgets") and release == "522a9e8":
         with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
@@ -444,7 +444,7 @@ def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, 
 @pytest.mark.parametrize("release", ["60c406b"])
 def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(compared):
     assert not comparisons.compare(compared[0] / "forget", methods=["fedavg"]).warnings
-    with pytest.raises(messages.RunChanged, match="retrain .*without the clients to forget.*--accept-changes"):
+    with pytest.raises(messages.RunChanged, match="retrain .*leave out the clients to forget.*--accept-changes"):
         comparisons.compare(compared[0] / "forget")
 
 

@@ -78,7 +78,7 @@ def test_a_config_that_is_not_json_is_refused_before_anything_is_written(tmp_pat
 
 def test_an_existing_run_is_not_started_again(tmp_path):
     report.open_run(tmp_path, CONFIG)
-    match = "holds a run already; continue it with --resume or choose another --out"
+    match = "holds a run already. Continue it with resume=True .--resume .*, or choose another folder"
     refuses(tmp_path, match, lambda: report.open_run(tmp_path, CONFIG))
 
 
@@ -101,7 +101,7 @@ def test_resume_with_another_config_names_what_differs(tmp_path):
     other = {"method": "fedavg", "client": {"learning_rate": 0.2}, "seeds": [0, 1], "rounds": 5}
     match = (
         r"another config \(client.learning_rate was 0.1, is 0.2, client.batch was 20, is 'absent', "
-        r"rounds was 'absent', is 5\). Use the original options to resume it, or choose another --out"
+        r"rounds was 'absent', is 5\). Use the original options to resume it, or start a new run in another folder"
     )
     refuses(tmp_path, match, lambda: report.open_run(tmp_path, other, resume=True))
 
@@ -131,7 +131,7 @@ def test_a_folder_that_cannot_be_written_is_refused(tmp_path):
     # Below a regular file: permissions would not stop a test that runs as root.
     (tmp_path / "file").write_text("")
     for path in (tmp_path / "file", tmp_path / "file" / "run"):
-        refuses(tmp_path, r"cannot be written \(.*\); choose another --out", lambda: report.open_run(path, CONFIG))  # noqa: B023
+        refuses(tmp_path, r"cannot be written \(.*\); choose another folder", lambda: report.open_run(path, CONFIG))  # noqa: B023
 
 
 @pytest.mark.parametrize("name", ["config", "summary"])
@@ -478,7 +478,7 @@ def test_curves_may_be_held_against_what_is_expected_on_logarithmic_axes(tmp_pat
 def test_a_graph_without_places_for_its_peers_is_refused(tmp_path):
     with pytest.raises(ValueError, match=r"graphs=\{\}\): needs at least one graph"):
         plot.plot_graphs(tmp_path / "g.png", {}, title="t")
-    with pytest.raises(ValueError, match=r"'ring'\): positions have shape \(2, 2\), and edges go to peer 2"):
+    with pytest.raises(ValueError, match=r"'ring'\): an edge has the peer 2, .* the peers 0 to 1"):
         plot.plot_graphs(tmp_path / "g.png", {"ring": plot.Graph([[(0, 2)]], plot.circle(2))}, title="t")
 
 

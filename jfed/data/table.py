@@ -227,7 +227,7 @@ def read_table(
         cells.where,
         len(cells.frame) * width,
         _limits.VALUES,
-        "values",
+        "values after one-hot encoding",
         "list columns that you do not need in leave_out=",
     )
     names, examples = {}, {}

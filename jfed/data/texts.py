@@ -184,7 +184,7 @@ def read_texts(
             cells.where,
             len(cells.frame) * length,
             _limits.VALUES,
-            "tokens",
+            "tokens after padding",
             "read fewer texts at a time, or lower length",
         )
     if label:

@@ -245,9 +245,8 @@ def _sharded(rows: jax.Array, count: int, devices: Mesh) -> Any:
     if axis is None and count * tree.nbytes(rows[:1]) > _NOTABLE:
         messages.warn(
             messages.SlowOrLarge,
-            f"run.init: an array of client states with shape {list(shape)} cannot be sharded, "
-            f"since none of its dimensions is a multiple of the {devices.size} devices, so every device stores a full "
-            "copy",
+            f"run.init: an array of client states with shape {list(shape)} cannot be sharded, since none of its "
+            f"dimensions is a multiple of the {devices.size} devices, so every device stores a full copy",
             f"Use a number of clients that is a multiple of {devices.size}, or, in a single process, "
             "client_state='host'",
         )

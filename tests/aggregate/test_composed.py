@@ -122,11 +122,11 @@ def test_without_messages_the_shares_are_not_known():
 @pytest.mark.parametrize(
     ("make", "said"),
     [
-        (lambda: aggregate.counting(aggregate.median(), is_malicious), "leaves out no whole message"),
-        (lambda: aggregate.counting(aggregate.nnm(aggregate.rlr(2), 1), is_malicious), "leaves out no whole message"),
+        (lambda: aggregate.counting(aggregate.median(), is_malicious), "never rejects a whole message"),
+        (lambda: aggregate.counting(aggregate.nnm(aggregate.rlr(2), 1), is_malicious), "never rejects a whole message"),
         (lambda: aggregate.bucketing(aggregate.counting(aggregate.krum(1), is_malicious), 2), "`counting` around"),
         (lambda: aggregate.bucketing(aggregate.nnm(aggregate.foolsgold(4), 1), 2), "history=False"),
-        (lambda: aggregate.shares_left_out(optax.EmptyState()), "holds no counts"),
+        (lambda: aggregate.shares_left_out(optax.EmptyState()), "contains no counts"),
     ],
 )
 def test_what_cannot_be_composed_is_refused_in_one_line(make, said):

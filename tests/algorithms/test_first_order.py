@@ -302,7 +302,7 @@ def test_a_further_gradient_has_the_same_batch_unless_it_is_drawn_anew():
         ("ef21", {"uplink": "top_k:2+error_feedback"}, "has a state"),
         ("ef21", {"uplink": "sign"}, "no known delta"),
         ("dasha", {"constants": None}, "needs the constants"),
-        ("dasha", {"step_size": "2x"}, "step_multiple multiplies"),
+        ("dasha", {"step_size": "2x"}, "step_size='theory' and step_multiple=2"),
         ("marina", {"probability": 0}, "probability must lie"),
         ("scaffnew", {"constants": LOGISTIC.constants._replace(mu=0)}, "needs mu > 0"),
     ],

@@ -265,14 +265,14 @@ def calling(**arguments):
         (averaging, {"server": optax.adam(0.1)}, "takes the server's step itself"),
         (averaging, {"loss": len}, "Give it to server.train_clients"),
         (averaging, {"state": {}}, "must be a function"),
-        (averaging, {"state_dicts": True}, "needs a whole model of models.from_torch"),
+        (averaging, {"state_dicts": True}, "needs a whole PyTorch model"),
         (lambda params, state, server: params, {}, "must return a pair"),
         (lambda params, state, server: (params["head"], state), {}, "return a tree in the shapes of the model"),
         (lambda params, state, server: (params, state, {"a": np.ones(2)}), {}, "one number for each name"),
         (lambda params, state, server: (params, {"a": [0, {"b": len}]}), {}, r"state\['a'\]\[1\]\['b'\] is a builtin"),
         (lambda params, state, server: (server.mean([params]), state), {}, "takes the replies themselves"),
         (lambda params, state, server: server.train_clients(params, "text"), {}, "context is a str"),
-        (calling(clients=[]), {}, "server.mean gets no reply"),
+        (calling(clients=[]), {}, "server.mean got an empty list"),
         (calling(clients=3), {}, "Give a list of ids"),
         (calling(clients=[5]), {}, "only the clients in server.sampled"),
         (calling(steps=1.5), {}, "steps must be a whole number"),
@@ -327,7 +327,7 @@ def test_each_training_of_a_round_has_its_own_residual():
 
 def test_what_needs_one_compiled_program_says_so():
     method = fedavg(WORK)
-    with pytest.raises(ValueError, match="needs one compiled program"):
+    with pytest.raises(ValueError, match="runs in plain Python, so it cannot run inside jax.jit"):
         jax.jit(method.round)(method.init(PARAMS), cohort_of([0], WORK), KEY)
 
 

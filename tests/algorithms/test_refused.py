@@ -49,7 +49,7 @@ BAD = [
     ("fedasync", {"concurrency": 2, "mixing": 1.5, **AT_ONCE}, r"fedasync\(mixing=1.5\)"),
     ("fedavg", {"normalise_by": 0.0}, "normalise_by=0.*above 0"),
     *(
-        ("fedavg", {"aggregator": aggregate.mean(), **option}, "federated.aggregator=...*leave out summed_as and norm")
+        ("fedavg", {"aggregator": aggregate.mean(), **option}, f"federated.aggregator=...*leave out {min(option)},")
         for option in ({"summed_as": methods.as_masked_integers()}, {"normalise_by": 3.0})
     ),
 ]
@@ -110,7 +110,7 @@ OTHERS = {
     ),
     "no optimizer": (
         lambda: algorithms.federated(WORK, server=optax.adam),
-        r"federated\(server=<function adam>\): give an optax optimizer",
+        r"federated\(server=<function adam>\): this is not an optax transform; give an optax optimizer",
     ),
     "states of unknown clients": (
         lambda: algorithms.federated(WORK, uplink=optax.trace(0.9)).init(PARAMS),

@@ -65,7 +65,7 @@ def test_a_client_whose_rows_lie_elsewhere_weighs_nan(shift):
 def test_a_cohort_that_was_not_assigned_is_refused(slots, rows):
     clients = jax.tree.map(lambda x: x[:slots], cohort())
     shared = SHARED._replace(examples={"x": SHARED.examples["x"][:rows]})
-    with pytest.raises(ValueError, match=r"preassigned\(mesh of 4 devices\): .* was not assigned to the devices"):
+    with pytest.raises(ValueError, match=r"preassigned\(mesh of 4 devices\): .* were not assigned to the devices"):
         preassigned(mesh.make((DEVICES,)), vectorised())(WORK, shared, clients)
 
 

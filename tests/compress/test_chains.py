@@ -37,7 +37,9 @@ AFTER = {
 @pytest.mark.parametrize("name", AFTER)
 @pytest.mark.parametrize("compressor", [compress.top_k(0.25), compress.power_sgd(1)], ids=["packed", "floats"])
 def test_a_link_of_optax_after_a_compressor_is_refused_with_a_fix_that_works(name, compressor):
-    with pytest.raises(ValueError, match=rf"optax\.{name} is given a message of .* compress\.decoded\(\)"):
+    with pytest.raises(
+        ValueError, match=rf"optax\.{name} needs arrays, but gets a message compressed by .* compress\.decoded\(\)"
+    ):
         jax.eval_shape(lambda: updated(optax.chain(compressor, AFTER[name]), MATRIX))
     found = jax.eval_shape(lambda: updated(optax.chain(compressor, compress.decoded(), AFTER[name]), MATRIX))
     assert found["w"].shape == (6, 8)
@@ -70,7 +72,7 @@ def test_a_sketch_may_be_scaled():
     ],
 )
 def test_a_function_that_masks_the_arrays_of_a_message_is_refused(grouped):
-    with pytest.raises(ValueError, match=r"is given a message of top_k.* compress\.decoded\(\)"):
+    with pytest.raises(ValueError, match=r"gets a message compressed by top_k.* compress\.decoded\(\)"):
         jax.eval_shape(lambda: updated(optax.chain(compress.top_k(0.25), grouped), MATRIX))
 
 

@@ -125,5 +125,5 @@ def test_masked_rows_and_large_numbers_of_owners_are_told_as_they_lie_in_the_dat
     assert data.by_owner(masked, [1, -1, 0, -1]).examples.tolist() == [2, 0]
     with pytest.raises(ValueError, match="masked entries, first in row 3"):
         data.by_owner(masked, [1, -1, 0, 0])
-    with pytest.raises(ValueError, match=r"by_owner\(owner=9000000000\): 2 rows .*partition.natural"):
+    with pytest.raises(ValueError, match=r"by_owner\(owner\): .* id is 9000000000, .* only 2 rows.*partition.natural"):
         data.by_owner(np.ones(2), np.array([9_000_000_000, 5]))

@@ -69,7 +69,7 @@ def test_a_share_of_the_tokens_changes():
 
 
 def test_flat_images_are_refused():
-    with pytest.raises(ValueError, match="images are"):
+    with pytest.raises(ValueError, match="needs images of shape"):
         augment.shift(1)(KEY, jnp.ones((3, 784)))
 
 

@@ -159,7 +159,7 @@ def test_damaged_files_are_refused():
         with pytest.raises(ValueError, match="has 28 x 28 pixels in Pillow's mode (L|RGB), but `like` has 14 x 14"):
             codec.decode([first], images[:, :14, :14])
         for like in (images[:, 0, :, 0], np.zeros((2, 28, 28, 2))):
-            with pytest.raises(ValueError, match="pass the examples' own shape"):
+            with pytest.raises(ValueError, match="pass the original examples as `like`"):
                 codec.decode([first], like)
     for format, quality in (("png", None), ("jpeg", 75)):
         codec = image_codec(format, quality=quality)
@@ -178,7 +178,7 @@ def test_damaged_files_are_refused():
 
 def test_upload_bytes_names_the_leaf_and_the_rows_that_are_not_there():
     population = data.population({"image": fashion(4), "y": np.arange(4)}, [2, 2])
-    with pytest.raises(ValueError, match="no leaf 'x' among the examples"):
+    with pytest.raises(ValueError, match="the examples have no key 'x'"):
         upload_bytes(LOSSLESS["png"], population)
     with pytest.raises(ValueError, match="client 1 owns rows"):
         upload_bytes(

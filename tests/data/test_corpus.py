@@ -155,7 +155,7 @@ REFUSALS = {
 @pytest.mark.parametrize("cause", REFUSALS)
 def test_a_refusal_names_file_cause_and_fix_in_one_line(save, cause):
     name, content, options = REFUSALS[cause]
-    with pytest.raises(ValueError, match=rf"^.*{name}(?=.*; ).*{re.escape(cause)}.*\.$"):
+    with pytest.raises(ValueError, match=rf"^.*{name}(?=.*[.;] \w).*{re.escape(cause)}.*\.$"):
         read(save(name, content), **options)
 
 

@@ -84,7 +84,7 @@ def test_rows_of_a_class_are_chosen_at_random_and_keep_their_class(function):
 @pytest.mark.parametrize("num_examples", [12_000, pytest.param(100_000, marks=pytest.mark.slow)])
 def test_both_end_where_the_authors_code_does_not(num_examples):
     given = jax.random.key(0), np.arange(num_examples) % 10
-    with pytest.warns(UserWarning, match="each of 1000 draws had a smaller client"):
+    with pytest.warns(UserWarning, match="each of 1000 draws some client had fewer than min_size rows"):
         size = np.bincount(partition.dirichlet_capped(*given, num_clients=1000, alpha=0.001), minlength=1000)
     assert size.min() >= 10 and size.sum() == num_examples
     size = np.bincount(partition.dirichlet_equal(*given, num_clients=1000, alpha=0.001))

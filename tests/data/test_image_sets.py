@@ -81,7 +81,7 @@ def test_a_damaged_or_partial_tiny_imagenet_is_not_the_set(root):
     put_tiny(root)
     (root / "tiny-imagenet-200/train/n1/images/n1_2.JPEG").unlink()
     (root / "tiny-imagenet-200.zip").write_bytes(b"PK")
-    with pytest.raises(FileNotFoundError, match="(?s)zip is damaged.*has 2 and 2 images, not the set's 3 and 2"):
+    with pytest.raises(FileNotFoundError, match="(?s)zip is damaged.*has 2 training and 2 test images, .* has 3 and 2"):
         data.tiny_imagenet()
 
 

@@ -85,7 +85,7 @@ def test_columns_of_0_and_1_are_several_labels_or_one_hot_classes(tmp_path):
         ("a,x", "1 images that no row of a label table mentions.*b.png"),
         ("a,x\nb,y\nelse/b,y", "line 4: 'id' is 'else/b', which is not the name of any image"),
         ("a,x\nb,", "line 3: .*has no label"),
-        ("a,1.5\nb,2", "such as '1.5', is one class"),
+        ("a,1.5\nb,2", "such as '1.5', is read as a separate class"),
         ("a,cat\nb,Cat", "two classes"),
     ],
 )

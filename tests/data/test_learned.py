@@ -147,7 +147,7 @@ def test_a_function_of_two_arguments_serves_as_a_template():
 @pytest.mark.parametrize("label", [None, "label"])
 def test_a_token_that_the_model_has_no_embedding_for_is_named(label, tmp_path):
     tokenizer = data.tokenizer(tiny_models.copied(tmp_path, "gpt2", vocab_size=6))
-    with pytest.warns(UserWarning, match="the token 'c' has the number 6"):
+    with pytest.warns(UserWarning, match="the token 'c' has the id 6"):
         data.read_texts([{"text": "abc", "label": 0}, {"text": "a", "label": 1}], tokenizer, length=4, label=label)
 
 

@@ -338,14 +338,14 @@ def test_dirichlet_refuses_an_alpha_that_is_not_finite_and_positive(alpha):
 @pytest.mark.parametrize(
     ("labels", "cure"),
     [
-        (np.zeros((3, 1), int), r"labels\[:, 0\] of a column"),
-        (np.zeros(3), "convert text or float labels"),
-        (np.array(["a"]), "convert text or float labels"),
+        (np.zeros((3, 1), int), r"labels\[:, 0\] for a single column"),
+        (np.zeros(3), "Convert text or float classes"),
+        (np.array(["a"]), "Convert text or float classes"),
     ],
 )
 def test_labels_that_are_not_a_row_of_integers_are_refused(labels, cure):
     for run in (PARTITIONERS[name][0] for name in ("dirichlet", "shards", "similarity", "classes")):
-        with pytest.raises(ValueError, match=rf"labels must be integers of shape \[E\]; .*{cure}"):
+        with pytest.raises(ValueError, match=rf"labels must be a 1-D array of integers\. .*{cure}"):
             run(jax.random.key(0), labels, 1, 1)
 
 

@@ -108,7 +108,7 @@ def test_builders_told_of_the_classes_take_labels_in_range_and_refuse_others(lab
         assert same(build(num_classes=8, label=label), build())
         with pytest.raises(ValueError, match=rf"{name}\(num_classes=7\): label 7 at row 7 is outside \[0, 7\)"):
             build(num_classes=7, label=label)
-        with pytest.raises(ValueError, match=rf"{name}\(label='z'\): no leaf 'z'"):
+        with pytest.raises(ValueError, match=rf"{name}\(label='z'\): the examples have no key 'z'"):
             build(num_classes=8, label="z")
 
 
@@ -148,7 +148,7 @@ BAD = {
     "nan": (lambda: population({"x": np.array([[0, 1], [np.nan, 2]])}, [2]), r"leaf \['x'\] .* first in row 1"),
     "infinity": (lambda: population(np.array([1.0, 0.0, np.inf]), [3]), "leaf examples .* first in row 2"),
     "bfloat16": (lambda: population(jnp.array([1, jnp.nan], jnp.bfloat16), [2]), "NaN or an infinity"),
-    "overflow": (lambda: population(np.array([1e300]), [1]), "as float32 holds a NaN or an infinity"),
+    "overflow": (lambda: population(np.array([1e300]), [1]), "too large for float32"),
     "wraps": (lambda: population(np.array([2**40]), [1]), "int64 values beyond int32"),
     "strings": (lambda: population(np.array(["a"]), [1]), "not numbers; encode"),
     "no leaves": (lambda: population({}, [1]), "a tree of arrays"),
@@ -182,7 +182,7 @@ BAD = {
     "check empty": (lambda: check(by_hand([0, 2], [2, 0])), "check: client 1 has no rows"),
     "check nan": (lambda: check(by_hand([0], [1], np.array([np.nan]))), "NaN"),
     "check label": (lambda: check(population(ROWS, SIZE), num_classes=7), "label 7 at row 7"),
-    "check leaf": (lambda: check(population(ROWS, SIZE), num_classes=7, label="t"), r"no leaf 't'.*\['x', 'y'\]"),
+    "check leaf": (lambda: check(population(ROWS, SIZE), num_classes=7, label="t"), r"no key 't'.*\['x', 'y'\]"),
     "not a dict": (lambda: leaf_named("f(leaf='x')", np.ones(1), "x"), "not a dict"),
     "two owners": (lambda: owner(by_hand([0, 1], [2, 2])), "row 1 has more than one owner"),
     "label high": (lambda: check_labels(np.array([0, 3]), 3), r"label 3 at row 1 is outside \[0, 3\)"),
@@ -191,7 +191,10 @@ BAD = {
     "subject numbers": (lambda: by_owner(np.ones(3), [2, 1, 2]), "client 0 has no rows.*partition.natural"),
     "label low": (lambda: check_labels(np.array([0, -1]), 3), "label -1 at row 1"),
     "label of a sequence": (lambda: check_labels(np.array([[0, -2]]), 3), "label -2 at row 0.*-1 aside"),
-    "label without rows": (lambda: check_labels(np.array(1), 3), r"labels must be integers \[E, ...\]"),
+    "label without rows": (
+        lambda: check_labels(np.array(1), 3),
+        r"labels must be integers, with one row for each example",
+    ),
     "label dtype": (lambda: check_labels(np.array([0.5]), 3), "labels must be integers"),
     "classes": (lambda: check_labels(np.array([0]), 0), "count the model's logits"),
     "old key": (lambda: numpy_generator("f", jnp.zeros(2, jnp.uint32)), "new-style key"),

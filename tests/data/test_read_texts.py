@@ -113,7 +113,7 @@ def test_files_as_people_save_them_give_the_same_examples(name, tmp_path):
         (ROWS, "roberta", {}, "give label="),
         ([str([{"role": "user", "content": "a"}])], "llama", {}, "a conversation as text"),
         ("one.txt", "gpt2", {}, "name its folder"),
-        (ROWS, "bert", {"label": "who", "pack": True}, "neither answer nor pack"),
+        (ROWS, "bert", {"label": "who", "pack": True}, "pack= applies only to next-token prediction"),
         ([{"text": [{"from": "human"}]}], "llama", {}, "each message needs role and content"),
         ([{"text": [{"role": "user", "content": "a"}]}], "gpt2", {}, "no chat template"),
         ([{"text": [{"role": "user", "content": "a"}]}], "llama", {}, "have an assistant"),

@@ -128,12 +128,14 @@ def test_cifar_10_short_of_a_batch_is_refused_by_name(tmp_path, left_out):
 
 
 @pytest.mark.parametrize(
-    ("other", "cure"), [("data_batch_6", "move it"), ("data_batch_1.bin", "get the Python version")]
+    ("other", "cure"), [("data_batch_6", "Move these files"), ("data_batch_1.bin", "Download the Python version")]
 )
 def test_cifar_10_with_another_batch_is_refused_by_name(tmp_path, other, cure):
     for name in (*cifar.CIFAR_10_FILES, other):
         (tmp_path / name).write_bytes(python2_batch(PIXELS, [1, 9]))
-    with pytest.raises(ValueError, match=f"holds {other}, which CIFAR-10 does not have; {cure}"):
+    with pytest.raises(
+        ValueError, match=f"contains {other}, which the Python version of CIFAR-10 does not have. {cure}"
+    ):
         cifar.read_cifar(tmp_path)
 
 
@@ -261,8 +263,8 @@ def test_leaf_text_becomes_bytes_padded_to_the_longest_of_all_users(tmp_path):
         (json.dumps(leaf(ann=ANN, bob={"x": [[1]], "y": [0]})), "one shape"),
         (json.dumps(leaf(ann={"x": [[1], [2, 3]], "y": [0, 1]})), "differ in shape"),
         (json.dumps(leaf(ann={"x": [1], "y": [2**40]})), "beyond int32"),
-        (json.dumps(leaf(ann={"x": [1], "y": [2**80]})), "text or other shapes"),
-        (json.dumps(leaf(ann={"x": [None], "y": [1]})), "mixes NoneType"),
+        (json.dumps(leaf(ann={"x": [1], "y": [2**80]})), "type int, which do not fit in an array"),
+        (json.dumps(leaf(ann={"x": [None], "y": [1]})), "has values of type NoneType"),
         (json.dumps(leaf(ann={"x": [[0.5, "N/A"]], "y": [1]})), "mixes float with text such as 'N/A'"),
         (json.dumps(leaf(ann={"x": [["0.5", "-1e3"]], "y": [1]})), "`x` holds numbers written as text"),
         (json.dumps(leaf(ann={"x": [float("nan")], "y": [1]})), "NaN"),

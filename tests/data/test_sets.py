@@ -337,7 +337,7 @@ def test_cifar_with_too_few_rows_is_not_the_named_set(nowhere, monkeypatch, fine
     monkeypatch.setenv("JFED_DATA", str(nowhere / "root"))
     name = "cifar100" if fine else "cifar10"
     put_cifar(nowhere / "root" / name, rows, fine)
-    told = f"it has {rows[0]} and {rows[1]} images, not the set's 50000 and 10000"
+    told = f"it has {rows[0]} training and {rows[1]} test images, but the complete data set has 50000 and 10000"
     with pytest.raises(FileNotFoundError, match=told):
         getattr(sets, name)()
 

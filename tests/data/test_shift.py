@@ -102,13 +102,13 @@ KEY = jax.random.key(0)
 BAD = {
     "a client that is not": (lambda: shift.flip_labels(LABELLED, [3], num_classes=4), r"by integers in \[0, 3\)"),
     "label beyond the classes": (lambda: shift.flip_labels(LABELLED, [0], num_classes=3), "label 3 at row 3"),
-    "label leaf": (lambda: shift.flip_labels(LABELLED, [0], num_classes=4, leaf="z"), "no leaf 'z'"),
+    "label leaf": (lambda: shift.flip_labels(LABELLED, [0], num_classes=4, leaf="z"), "no key 'z'"),
     "negative": (lambda: shift.noise(KEY, FLAT, sigma=-1.0), r"noise\(sigma=-1.0\).*at least 0"),
     "nan": (lambda: shift.noise(KEY, FLAT, sigma=float("nan")), "finite"),
-    "leaf": (lambda: shift.noise(KEY, FLAT, sigma=1.0, leaf="z"), "no leaf 'z'"),
+    "leaf": (lambda: shift.noise(KEY, FLAT, sigma=1.0, leaf="z"), "no key 'z'"),
     "integers": (lambda: shift.noise(KEY, IMAGES, sigma=1.0), "uint8 cannot hold noise; scale it"),
     "key": (lambda: shift.noise(0, FLAT, sigma=1.0), "new-style key"),
-    "rotate leaf": (lambda: shift.rotate(IMAGES, leaf="z"), "no leaf 'z'"),
+    "rotate leaf": (lambda: shift.rotate(IMAGES, leaf="z"), "no key 'z'"),
     "flat images": (lambda: shift.rotate(FLAT), "reshape rows into square images"),
 }
 

@@ -97,7 +97,7 @@ def test_dates_that_only_the_pooled_file_has_many_of_are_refused():
 
 
 def test_a_column_to_leave_out_that_no_site_has_is_a_mistake(heart):
-    with pytest.raises(ValueError, match="none has the column 'idd'"):
+    with pytest.raises(ValueError, match="column 'idd', but no site has"):
         reading.read(heart, None, OPTIONS | {"leave_out": ["id", "idd"]})
 
 

@@ -99,5 +99,5 @@ def test_the_table_of_nobody_has_sizes_only():
 def test_labels_out_of_range_and_missing_leaves_are_errors():
     with pytest.raises(ValueError, match="label 2 at row 6"):
         skew(HAND, num_classes=2)
-    with pytest.raises(ValueError, match=r"skew\(label='t'\): no leaf 't'"):
+    with pytest.raises(ValueError, match=r"skew\(label='t'\): the examples have no key 't'"):
         skew(HAND, num_classes=3, label="t")

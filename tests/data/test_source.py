@@ -104,21 +104,21 @@ def manifest(**changes):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (data.memory_mapped, r"manifest.json is missing; write the folder anew"),
+        (data.memory_mapped, r"manifest.json is missing\. Give a folder that save_memory_mapped"),
         (damaged(lambda f: (f / "leaf_0.npy").unlink()), r"leaf_0.npy is missing"),
         (damaged(lambda f: (f / "leaf_0.npy").write_bytes((f / "leaf_0.npy").read_bytes()[:-1])), r"mmap length"),
         (damaged(lambda f: np.save(f / "leaf_0.npy", np.ones((6, 3)))), r"holds float64\[6, 3\], but the manifest"),
-        (damaged(lambda f: (f / "size.npy").write_bytes(b"")), r"No data left in file; write the folder anew"),
+        (damaged(lambda f: (f / "size.npy").write_bytes(b"")), r"No data left in file\. Give a folder that"),
         (
             damaged(lambda f: np.save(f / "size.npy", np.array([1, 2]))),
             r"size.npy sums to 3, but the manifest has 6 rows",
         ),
         (
             damaged(lambda f: (f / "manifest.json").write_text('{"format": 1')),
-            r"memory_mapped\(.*write the folder anew",
+            r"memory_mapped\(.*save the clients again",
         ),
         (manifest(format=2), r"its format is 2, but this version of jfed reads format 1"),
-        (manifest(leaves=[{}]), r"memory_mapped\(.*write the folder anew"),
+        (manifest(leaves=[{}]), r"memory_mapped\(.*save the clients again"),
     ],
 )
 def test_a_damaged_folder_is_refused(tmp_path, make, message):

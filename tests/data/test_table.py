@@ -100,7 +100,7 @@ def test_parties_get_leaves_of_their_own(tmp_path):
         (CLEAN.replace("ill", "", 1), "line 2: 'state' is missing"),
         (
             CLEAN.replace(f"{ROWS[2][0]},", "unknown,", 1),
-            "'age' is 'unknown', and most values in this column are numbers",
+            "'age' is 'unknown', which is not a finite float32 number, but this column is read as numbers",
         ),
         (CLEAN + "1,2,ill\n", "line 32: it has 3 cells, but the header has 4"),
         (CLEAN + "1,2,ill,Rome,Italy\n", "line 32: it has 5 cells"),
@@ -122,7 +122,7 @@ def test_parties_get_leaves_of_their_own(tmp_path):
             "age,pay,state,town\n" + "".join(f'{i},"1,{i}00",ill,Rome\n' for i in range(9)),
             "1,000 may mean 1.000 or 1000",
         ),
-        (CLEAN.replace(f"{ROWS[2][0]},", f"{'x' * 9999},", 1), "line 4: 'age' is 'x{59}, and most"),
+        (CLEAN.replace(f"{ROWS[2][0]},", f"{'x' * 9999},", 1), "line 4: 'age' is 'x{59}, which is not a finite"),
         ("state,town\nill,Rome\n", "no column is left"),
         ("pay;state;town\n" + "258;ill;Rome\n" * 200 + "1.554;ill;Rome\n", "1.554 may mean 1.554 or 1554"),
         ("pay;sugar;state;town\n258;3,7;ill;Rome\n1,554;2,5;ill;Rome\n", "1,554 may mean"),
@@ -188,7 +188,7 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
         np.testing.assert_allclose(second.examples["x"], [[30, sugar, 1], [age, sugar, 1]], rtol=1e-6)
         assert second.missing == {"age": 1, "sugar": 2}
     assert "y" not in table(tmp_path, "age,sugar\n30,5\n", label=None, client=None, like=first).examples
-    with pytest.raises(ValueError, match="line 2: 'state' is 'dead'; the first table has no such class"):
+    with pytest.raises(ValueError, match="line 2: 'state' is 'dead', but the training table has no such class"):
         table(tmp_path, "state,age,sugar\ndead,30,5\n", client=None, like=first)
     with pytest.raises(ValueError, match="it holds no rules"):
         table(tmp_path, CLEAN, like=run.folder / "config.json")
@@ -237,7 +237,7 @@ def test_what_the_first_rows_do_not_show_is_read_too(tmp_path):
     late = "pay;state;town\n" + "258;ill;Rome\n" * 200 + "{};ill;Rome\n"
     assert table(tmp_path, late.format("0,5")).examples["x"][200:].tolist() == [[0.5]]
     assert table(tmp_path, late.format("n/a")).missing == {"pay": 1}
-    with pytest.raises(ValueError, match="line 202: 'pay' is 'much', and most"):
+    with pytest.raises(ValueError, match="line 202: 'pay' is 'much', which is not a finite"):
         table(tmp_path, late.format("much"))
 
 

@@ -210,7 +210,7 @@ def test_a_test_part_has_the_kind_of_labels_of_the_first():
         (["85%", "20%"], (), "like '20%', which look like amounts or dates but are not plain numbers"),
         (["a", "b", "-"], (), "has '-'"),
         ([0, 1, 2, -1], (), "has '-1'"),
-        ([0, 1, "one"], (), "row 3: 'y' is 'one', a class of its own"),
+        ([0, 1, "one"], (), "row 3: 'y' is 'one', which is read as a class of its own"),
         (["pos", "neg"], ("good", "bad"), "the model's classes .* lack 'neg'"),
     ],
 )

@@ -155,7 +155,7 @@ def test_a_server_that_dies_between_two_exchanges_goes_on_with_restarted_nodes(t
 @pytest.mark.parametrize(
     ("at_server", "match"),
     [
-        (functools.partial(scaffold, WORK, CLIENTS), "the server's round has other code"),
+        (functools.partial(scaffold, WORK, CLIENTS), "which this node cannot find in its own code"),
         (functools.partial(algorithms.fedavg, WORK), "only this node has a round in Python"),
     ],
 )

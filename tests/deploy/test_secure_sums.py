@@ -69,7 +69,7 @@ def test_all_that_the_server_receives_is_new_in_a_round_that_is_repeated():
         ("train", lambda x: x[None], range(1, 8), "node 0 answered with an array of shape"),
         ("mask", lambda x: np.full(x.shape, "a"), range(1, 8), "node 0 answered with an array of <U1"),
         ("train", lambda x: x * (np.ndim(x) == 0), range(1, 8), "node 0 answered with an invalid public key"),
-        ("share", np.invert, [], "a share arrived changed"),
+        ("share", np.invert, [], "a secret share cannot be decrypted"),
         ("unmask", np.invert, [], "its masks do not cancel"),
     ],
 )
@@ -236,9 +236,9 @@ def test_sums_that_nodes_cannot_hide_say_so():
     )
     with pytest.warns(messages.NoPrivacyGuarantee, match="an epsilon for Poisson sampling does not hold"):
         jax.eval_shape(method.round, method.init(PARAMS), poisson(CLIENTS._replace(examples=ROWS[0, :0]), KEY, 0), KEY)
-    with pytest.raises(ValueError, match="a wrapper hides the client map"):
+    with pytest.raises(ValueError, match="client map is wrapped in a function that hides it"):
         trained(fedavg(summed_as=SECURE)(client_map=lambda *given: deploy.over(None)(*given)))
-    with pytest.raises(ValueError, match="give rates below 0.5"):
+    with pytest.raises(ValueError, match="corrupt and dropout below 0.5"):
         trained(fedavg(summed_as=privacy.secure_sum(corrupt=0.6))(client_map=deploy.over(None)))
     work, ifca = methods.METHODS["ifca"]
     with pytest.raises(ValueError, match="reads the state of each client"):

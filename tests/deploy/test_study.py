@@ -182,7 +182,7 @@ OTHER_TERMS = {
     "test is 0.2 at the server and 0.3 here": {"test": 0.3},
     "label is 'disease' at the server and 'sex' here": {"label": "sex"},
     "leave_out is .*chol": {"leave_out": ["chol"]},
-    "the server runs seed 0 of fedavg, and this site has fedprox": {"methods": ["fedprox"]},
+    "the server runs seed 0 of fedavg, but this site's configuration has only fedprox": {"methods": ["fedprox"]},
 }
 
 

@@ -200,7 +200,7 @@ def test_models_by_name_fit_the_data(name):
         (["fedavg"], {"tune": {"uplink": [optax.identity()]}}, "a list takes numbers and names"),
         (["fedavg"], {"settings": {"method": ["scaffold"]}}, "list them in `methods`"),
         (["dpsgd"], {}, r"cohort=...\): this option is not used"),
-        (["fedavg", lambda work: None], {"uplink": optax.identity()}, "<lambda> does not take it, and others would"),
+        (["fedavg", lambda work: None], {"uplink": optax.identity()}, "is fair, but <lambda> does not accept it"),
         (["fedavg"], {"validation": dict(TEST)}, "tuning on the test examples flatters"),
         (
             ["fedavg"],

@@ -71,7 +71,7 @@ def test_a_later_level_moves_a_list_between_tune_and_grid():
         (GRID | {"every": 3}, "must divide"),
         (GRID | {"summarise": lambda state: {}}, "keep no state"),
         ({"pick": lambda grid: 0}, "no grid"),
-        ({"stop": True}, "with a target"),
+        ({"stop": True}, "no target is given"),
         ({"stop": True, "target": 0.5, "last": 2}, "last=1"),
         ({"train": lambda seed: TRAIN}, "return a Population"),
         ({"grid": {"learning_rat": RATES}}, "learning_rate"),

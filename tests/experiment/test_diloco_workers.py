@@ -274,5 +274,5 @@ def test_workers_that_are_split_by_tensor_draw_their_own_numbers_from_a_seeded_o
     found = compared("diloco:tensor=2", optimizer=rounding, devices=4, rounds=1)["it"]
     expected = compared("diloco", optimizer=rounding, devices=2, rounds=1, out="whole")["it"]
     np.testing.assert_allclose(found["loss"], expected["loss"], rtol=1e-5)
-    with pytest.raises(ValueError, match="Split workers only by tensor"):
+    with pytest.raises(ValueError, match="Split each worker only with tensor="):
         compared("diloco:workers=2,fsdp=true", optimizer=rounding, out="refused")

@@ -335,7 +335,7 @@ def test_the_runs_of_an_edited_round_stay_in_doubt_until_that_is_accepted(loaded
 
     resumed("7")
     for _ in range(2):
-        with pytest.warns(messages.RunChanged, match=r"precede a change \(rate was 0.7, is 0.8\)"):
+        with pytest.warns(messages.RunChanged, match=r"has changed since the stored runs .* \(rate was 0.7, is 0.8\)"):
             resumed("8")
     resumed("8", accept_changes=True)
     assert "precede a change: rate was 0.7, is 0.8" in resumed("8").caption

@@ -37,7 +37,7 @@ def test_only_eligible_devices_are_invited_and_a_run_says_if_most_never_count(me
     result = compared([method], tmp_path, fleet=fleet, train_when=lambda ids, now: ids < 3, deadline=5)
     (ledger,) = tmp_path.rglob("bytes_by_client.csv")
     assert np.loadtxt(ledger, delimiter=",", skiprows=1)[:, 0].tolist() == [0, 1, 2]
-    assert "updates of 2 of 6" in capsys.readouterr().err
+    assert "updates from only 2 of 6" in capsys.readouterr().err
     assert "never count" in result.table() and "66.7" in result.table()
 
 

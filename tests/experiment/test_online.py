@@ -215,7 +215,7 @@ def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_sco
 @pytest.mark.parametrize(
     "values, words",
     [
-        ({"train": FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5))}, "which is not a time"),
+        ({"train": FRAME.assign(when=FRAME["when"].mask(np.arange(ROWS) == 5))}, "every row needs a time"),
         ({"online": "soon"}, "length of a period"),
         ({"online": 0}, "length of a period"),
         ({"train": FRAME.assign(when=202_007 + DAY + 88 * (DAY > 5)), "online": 1}, "has dates. Give a duration"),

@@ -156,7 +156,12 @@ def test_an_edit_of_a_link_is_noticed_on_resume():
 
 @pytest.mark.parametrize(
     ("name", "words"),
-    [("flat", "decodes to shape"), ("pairs", "decodes to 4"), ("stateless", "no pair"), ("function", "not a compr")],
+    [
+        ("flat", "decodes to shape"),
+        ("pairs", "decodes to 4"),
+        ("stateless", "not return a pair"),
+        ("function", "not a compr"),
+    ],
 )
 def test_a_wrong_compressor_is_named(name, words):
     with pytest.raises(ValueError, match=f"mine.py:{name}.*{words}"):

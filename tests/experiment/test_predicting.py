@@ -87,7 +87,7 @@ def test_no_file_is_run_that_only_the_folder_names():
 def test_a_comparison_predicts_as_its_loaded_model_does(model):
     options = {"label": "outcome", "num_clients": 2, "rounds": 2, "seeds": 2, "keep_models": True, "out": "run"}
     run.compare(["fedavg", "fedprox"], model, ROWS, **options)
-    with pytest.raises(ValueError, match="2 of its 2 methods"):
+    with pytest.raises(ValueError, match="has 2 runs that differ in method or setting"):
         predicted("run new.csv")
     _, *rows = predicted("run new.csv --method fedprox --seed 1" + " --model mine.py:net" * (model != "mlp:3"))
     net, params = experiment.load_model("run", "fedprox", seed=1, model=None if isinstance(model, str) else model)

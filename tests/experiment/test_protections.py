@@ -124,7 +124,7 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         ("dpsgd", {"privacy": "central:8", "cohort": ...}, "takes no `summed_as`"),
         ("centralised", {"privacy": "central:8", "cohort": ...}, "pools the examples"),
         ("fedavg", {"privacy": "central:8", "aggregator": "median"}, "sees every client's message"),
-        ("fedavg", {"privacy": "central:8", "standardise": True}, "moments for standardising.* public_data=FILE"),
+        ("fedavg", {"privacy": "central:8", "standardise": True}, "moments for standardising.* public_data=.'x'"),
         (
             "fedavg",
             {"privacy": "central:8", "sampler": lambda work: sampling.by_size(2, steps=work.steps)},
@@ -140,7 +140,7 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         ("dp_fedavg:delta=1e-5", {"first": 2}, "Give privacy=central:8"),
         ("fedbuff:concurrency=4,buffer=2", {"secure_sum": 3}, "buffer=3"),
         ("fedbuff:concurrency=4,buffer=2", {"deadline": 1, "duration": availability.exponential(1.0)}, "duration"),
-        ("fedavg", {"audit": 100}, "claims no guarantee"),
+        ("fedavg", {"audit": 100}, "runs without that option"),
         ("fedavg", {"secure_sum": 2, "uplink": "top_k:0.1"}, "top_k cannot be added up"),
         ("fedavg", {"secure_sum": 4}, "at most 3 updates"),
         ("fedavg", {"secure_sum": 3, "first": 2}, "would end before"),

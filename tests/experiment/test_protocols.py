@@ -205,7 +205,7 @@ def test_an_argument_protocol_gets_the_value_and_a_hint_names_training_alone(unt
     [
         ({"protocol": "pfl_lib"}, "do you mean pfllib"),
         ({"settings": {"protocol": ["moon", "pfllib"]}}, "the same for all methods and settings"),
-        ({"result": "first"}, "choose last or best"),
+        ({"result": "first"}, "must be 'last', 'best'"),
         ({"result": "best", "last": 2}, "leave one of them out"),
     ],
 )

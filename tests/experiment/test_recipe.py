@@ -187,7 +187,7 @@ def test_the_model_standardises_by_the_training_examples_alone(name):
         ("fedavg", {"weight_dekay": 0.1}, "do you mean weight_decay"),
         ("fedavg", {"augment": "cropflip"}, "do you mean crop_flip"),
         ("fedavg", {"augment": data.augment.crop_flip}, "call it, or give its name"),
-        ("fedavg", {"augment": "crop_flip"}, r"images are \[B, H, W\]"),
+        ("fedavg", {"augment": "crop_flip"}, r"needs images of shape \[batch, height, width\]"),
         ("fedavg", {"standardise": "yes"}, "must be True or False"),
         ("fedavg", {"standardise": True, "loss": quadratic}, "a custom loss"),
         ("fedavg", {"clip": 1.0, "work": lambda loss: local.gradient(loss)}, "has its own work"),

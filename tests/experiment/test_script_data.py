@@ -89,7 +89,7 @@ def test_unfit_data_and_columns_without_a_table_are_refused(table):
     with pytest.raises(ValueError, match="needs grey or colour images"):
         DataOptions().dataset("heart").require_images()
     for source in (None, "heart"):
-        with pytest.raises(ValueError, match="--client: it names a column of a table"):
+        with pytest.raises(ValueError, match="--client: this option names a column of a table"):
             DataOptions(data=source, client="site").dataset("heart")
 
 
@@ -112,10 +112,10 @@ def test_each_of_two_parties_gets_its_columns_of_the_pooled_table_and_a_network(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"label": "kind"}, "two parties and two classes, but there are 2 and 3"),
-        ({"parties": ("a=visits", "b=kind", "c")}, "but there are 3 and 2"),
+        ({"label": "kind"}, "two parties and two classes, but the number of parties is 2 and that of classes 3"),
+        ({"parties": ("a=visits", "b=kind", "c")}, "parties is 3 and that of classes 2"),
         ({"parties": ("y=visits", "bank")}, "uses the name 'y' itself"),
-        ({"client": "kind"}, "Use --parties"),
+        ({"client": "kind"}, "each party with --parties"),
         ({"data": None, "label": None}, "Give that table as --data"),
     ],
 )

@@ -66,8 +66,8 @@ def test_a_server_may_come_from_a_file(tmp_path):
 @pytest.mark.parametrize(
     "values, message",
     [
-        ({"server": "adagrad", "server_momentum": 0.5}, "would ignore it"),
-        ({"server": "sgd:2", "server_rate": 3}, "would ignore it"),
+        ({"server": "adagrad", "server_momentum": 0.5}, "since it has no momentum"),
+        ({"server": "sgd:2", "server_rate": 3}, "learning_rate is already set"),
         ({"server": optax.sgd(1.0), "server_rate": 3}, "not used by any method"),
         ({"server": "adan"}, "do you mean adam"),
         ({"server": 3}, "or server_rate"),

@@ -181,7 +181,7 @@ def test_the_command_shows_what_it_read_and_repeats_itself_from_its_file(tmp_pat
 
 
 def test_a_result_that_would_come_from_an_earlier_stage_or_without_validation_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="that of their end"):
+    with pytest.raises(ValueError, match="its result after the last stage"):
         compared(["fedavg"], tmp_path, tasks=2, result="best")
     with pytest.raises(ValueError, match="Give metric='accuracy'"):
         compared(["fedavg"], tmp_path, hold_out=0, metric="seen_accuracy", result="validation")

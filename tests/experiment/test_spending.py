@@ -32,7 +32,7 @@ def with_own_steps(work, **options):
 @pytest.mark.slow
 def test_dp_sgd_accounts_the_steps_that_each_client_has_taken_also_after_a_kill(tmp_path):
     given = {"privacy": "example:2", "partition": "iid", "batch_size": 10}
-    with pytest.warns(messages.NoPrivacyGuarantee, match="exceeded the budget of 2"):
+    with pytest.warns(messages.NoPrivacyGuarantee, match="exceeded the budget of epsilon=2"):
         killed(1, [with_own_steps], tmp_path, **given)
         result = compared([with_own_steps], tmp_path, resume=True, **given)
     step = dp.PoissonSampledDpEvent(1 / 4, dp.GaussianDpEvent(cells_of(["fedavg"], **given)[0].mechanism().noise))

@@ -166,7 +166,7 @@ def test_a_run_that_diverges_harms_no_other_and_is_never_best():
         (lambda: swept(memory=-1), r"sweep\(memory=-1\)"),
         (
             lambda: swept(memory=1),
-            r"sweep\(memory=1\): one setting alone needs .* Raise `memory`, or train fewer clients",
+            r"sweep\(memory=1\): one setting alone needs .* Train fewer clients .* or raise `memory`",
         ),
         (lambda: swept(judge=lambda w: {"w": w}), r"sweep\(evaluate\): metric 'w' has shape \(1000,\)"),
         (lambda: swept(judge=None), r"sweep\(evaluate=None\): there is no metric .* Give `evaluate`, a function"),

@@ -129,7 +129,7 @@ def surprise(params, batch):
 @pytest.mark.slow
 def test_a_metric_that_training_lowers_is_not_maximised_unless_it_says_so():
     (cell,) = cells_of(["fedavg"], metrics=surprise, tune={"learning_rate": [1e-4, 0.5]})
-    with pytest.raises(ValueError, match="training lowers it.*give order=min"):
+    with pytest.raises(ValueError, match="falls during training.*give order=min"):
         _grids.best_on_validation(cell, Goal("surprise", 1, None))
 
 

@@ -65,9 +65,9 @@ def test_openfgl_splits_each_class_of_each_client_and_fedgcn_takes_the_split_of_
     ("values", "words"),
     [
         ({"model": "two_nn"}, "not a graph neural network"),
-        ({"augment": "flip"}, "lie in a graph"),
-        ({"shift": "noise:0.1"}, "lie in a graph"),
-        ({"attack": "backdoor", "attackers": 1}, "lie in a graph"),
+        ({"augment": "flip"}, "only indices of nodes"),
+        ({"shift": "noise:0.1"}, "only indices of nodes"),
+        ({"attack": "backdoor", "attackers": 1}, "only indices of nodes"),
         ({"test": "other.csv"}, "for a graph it must be a share"),
         ({"protocol": "moon"}, "data without edges"),
         ({"graph": MOLECULES, "protocol": "openfgl"}, "the nodes of a graph"),

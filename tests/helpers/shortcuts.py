@@ -89,7 +89,8 @@ def memorising(way, shortcut):
 def note_of(result, label="ours"):
     """What the table says of a row below it."""
     start = f"Note: {label} cannot be marked as the best: "
-    return "".join(line.removeprefix(start) for line in result.table().splitlines() if line.startswith(start))
+    lines = [line.removeprefix(start) for line in result.table().splitlines() if line.startswith(start)]
+    return "".join(line.partition(" That is,")[0] for line in lines)
 
 
 def is_marked(result, label="ours"):

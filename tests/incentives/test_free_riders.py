@@ -63,5 +63,5 @@ def test_a_free_rider_sends_the_last_aggregate():
     first, state = rule.update(jnp.array([4.0, 9.0]), rule.init(jnp.array(0.0)), weights=jnp.ones(2))
     second, _ = rule.update(jnp.array([6.0, 9.0]), state, weights=jnp.ones(2))
     assert (float(first), float(second)) == (2.0, 4.0)
-    with pytest.raises(ValueError, match="noise above 0"):
+    with pytest.raises(ValueError, match="noise must be above 0"):
         incentives.free_riding(aggregate.mean(), lambda ids: ids == 0, sends="random")

@@ -218,7 +218,7 @@ def test_a_round_without_a_value_is_not_worth_0():
 
 
 def test_impossible_requests_are_refused():
-    with pytest.raises(ValueError, match="at least 2 n"):
+    with pytest.raises(ValueError, match="trainings=22 or more"):
         incentives.sampled_shapley(saturating, 10, trainings=5)
     with pytest.raises(ValueError, match="2\\^30"):
         incentives.coalitions(30)

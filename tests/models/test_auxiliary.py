@@ -189,7 +189,7 @@ def test_a_loss_that_would_be_lost_is_refused():
     with pytest.raises(ValueError, match="nothing named 'balanse'"):
         value_and_gradient(models.from_linen(Net(), X, losses="losses/balanse"), params)
     for mapped in (jax.vmap, lambda function: functools.partial(jax.lax.map, function)):
-        with pytest.raises(ValueError, match="cannot leave"):
+        with pytest.raises(ValueError, match="cannot collect that loss"):
             models.with_auxiliary_loss(mapped(lambda x: model.apply(params, x, KEY)))(X[None])
 
 

@@ -188,7 +188,7 @@ def test_a_fixed_copy_of_a_parameter_is_refused():
             self.anchor = nnx.Variable(self.head.kernel[...])
 
     model = from_nnx(Anchored)
-    with pytest.raises(ValueError, match="anchor is made of the first value of a parameter"):
+    with pytest.raises(ValueError, match="anchor is computed from the initial value of a parameter"):
         model.apply(model.init(jax.random.key(1)), jnp.ones((1, 3)))
 
 

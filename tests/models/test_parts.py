@@ -127,7 +127,7 @@ def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
     [
         (
             lambda model, params: models.lora(model, params, at="q_proj"),
-            "no parameter path contains this name. Choose among.*query",
+            "no matrix that LoRA can adapt has this name in its path. Choose among.*query",
         ),
         (lambda model, params: models.lora(model, params, at=lambda path: False), "selects no matrix"),
         (lambda *_: models.cross_entropy(tiny_models.load("dinov2")[0])((), {"x": 0}), "load it with classes="),
@@ -137,7 +137,7 @@ def test_messages_and_checkpoints_hold_the_factors_alone(tmp_path):
         (lambda model, params: models.lora(models.two_nn(), params, dropout=0.1), "Remove the dropout argument"),
         (
             lambda model, params: models.lora(model, params).apply(params, None),
-            "block_0/attention_out/bias has the shape",
+            "the params contain block_0/attention_out/bias, which this PEFT module does not train",
         ),
         (lambda *given: models.lora(*given).merged(models.lora(*given, rank=4).init(KEY)), r"\(16, 4\) in the params"),
         (

@@ -202,9 +202,9 @@ def test_shapes_that_differ_are_refused(way):
 
 def test_sizes_that_do_not_divide_are_refused():
     parts = jnp.zeros((4, 1, 3, 6, 2))
-    with pytest.raises(ValueError, match="zigzag_attention.tokens=3.*4 devices of axis 'sequence'.*even"):
+    with pytest.raises(ValueError, match="zigzag_attention.*4 devices of the axis 'sequence' has 3 tokens.*even"):
         jax.vmap(lambda x: attention.zigzag_attention(x, x, x, "sequence"), axis_name="sequence")(parts)
-    with pytest.raises(ValueError, match="all_to_all_attention.heads_of_a_device=6.*'sequence' has 4 devices.*=8"):
+    with pytest.raises(ValueError, match="all_to_all_attention: the 6 attention heads.*4 devices.*'sequence'.*of 4"):
         jax.vmap(lambda x: attention.all_to_all_attention(x, x, x, "sequence"), axis_name="sequence")(parts)
 
 

@@ -280,6 +280,6 @@ def test_what_does_not_fit_the_mesh_is_refused_before_anything_compiles():
         init(SPECS | {"down": {"w": P("model"), "b": P(None, None)}}, params())
     with pytest.raises(ValueError, match=r"on_parts\(specs=.*\): these specs name no axis"):
         on_parts(two_layers, mesh=grid, specs={"w": P()})
-    with pytest.raises(ValueError, match=r"the method's own model is"):
+    with pytest.raises(ValueError, match=r"the method's model has other arrays"):
         other = method._replace(params=lambda state: state.params["up"])
         split_model(other, mesh=grid, specs=SPECS).init(params())

@@ -377,7 +377,7 @@ def test_diloco_is_the_papers_algorithm():
         ),
         (lambda: one_step_each(parallel.data_parallel(loss, SGD, workers=5)), "batch of 24.*a multiple of 5"),
         (lambda: one_step_each(parallel.zero2(loss, SGD, workers=2, accumulate=5)), "a multiple of 10"),
-        (lambda: one_step_each(parallel.local_sgd(loss, SGD, workers=4, steps=5)), "4 workers times 5 steps"),
+        (lambda: one_step_each(parallel.local_sgd(loss, SGD, workers=4, steps=5)), "4 workers.*into 5 steps"),
         (lambda: parallel.diloco(loss, inner=SGD, workers=4, steps=0), "steps=0"),
         (
             lambda: one_step_each(parallel.data_parallel(lambda p, b, k: b["x"], SGD, workers=4)),

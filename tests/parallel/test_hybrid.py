@@ -360,8 +360,8 @@ WRONG = {
     "parts": (lambda: first_round(36), r"batch of 36\).*4 workers.*into 4 equal parts.* a multiple of 16"),
     "nothing": (lambda: first_round(0), r"batch of 0\)"),
     "whole batch": (lambda: first_round(30, scheme=in_turns), r"equal shares of the batch. Use .* a multiple of 4"),
-    "units": (lambda: first_round(params=UNEVEN), r"dense\[2\]\(units=10\).*'workers' has 4 devices.*units=12"),
-    "on a mesh": (lambda: first_round(params=UNEVEN, workers=devices(4)), r"units=10\).*'rows' has 4 devices"),
+    "units": (lambda: first_round(params=UNEVEN), r"10 units of params.dense\[2\].*4 devices.*'workers'.*of 4"),
+    "on a mesh": (lambda: first_round(params=UNEVEN, workers=devices(4)), r"10 units.*4 devices.*'rows'"),
     "no layer": (lambda: first_round(params=PARAMS._replace(dense=())), r"no dense layer"),
     "not a chain": (
         lambda: first_round(params=PARAMS._replace(dense=PARAMS.dense[::2])),
@@ -374,7 +374,7 @@ WRONG = {
     ),
     "loss": (lambda: first_round(loss=lambda z, y: z), r"loss returned shape \(8, 8\) for 8 examples"),
     "workers": (lambda: first_round(workers=0), r"workers=0"),
-    "optimizer": (lambda: first_round(dense_optimizer=0.1), r"dense_optimizer=0.1\): give an optax optimizer"),
+    "optimizer": (lambda: first_round(dense_optimizer=0.1), r"dense_optimizer=0.1\): .*; give an optax optimizer"),
     "one turn": (
         lambda: hybrid_variable_batch(MODEL, loss, RATES, workers=2, scheme=assemble_all, dense_optimizer=RATES),
         r"at once, .* Use scheme=in_turns or scheme=in_parts",

@@ -75,7 +75,7 @@ def test_the_one_that_is_left_says_so_in_seconds_and_the_run_resumes(victim, tmp
         assert time.monotonic() - killed < 30
         assert together[1 - victim].returncode != 0, said
         # Where JAX itself is the first to notice, at a barrier or by the end of process 0, it ends the process.
-        ours = "another process of this run is gone" in said and "again with --resume" in said
+        ours = "has lost contact with another process of this run" in said and "again with --resume" in said
         assert ours or "another task died" in said, said
 
     before = rows(tmp_path / "run")

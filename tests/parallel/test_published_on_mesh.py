@@ -44,7 +44,7 @@ def test_a_step_on_a_mesh_is_that_of_one_device(name, devices):
 
 
 def test_a_mesh_that_does_not_divide_the_heads_is_refused():
-    with pytest.raises(ValueError, match="key_heads=2"):
+    with pytest.raises(ValueError, match="the 2 key-value heads"):
         parallel.on_mesh(
             parallel.published(tiny_models.load("llama")[0]), optax.sgd(1.0), mesh=mesh.make((4,), ("tensor",))
         )

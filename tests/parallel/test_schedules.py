@@ -348,7 +348,7 @@ def with_swap(one, other):
         (
             with_cell(0, 2, microbatch=1),
             "schedule(microbatch[0, 2]=1): the entry for tick 0 of device 2 (idle) is out of range. Set microbatch "
-            "there to a number from 0 to 0",
+            "there to 0",
         ),
         (BASE._replace(op=BASE.op.astype(np.int64)), "schedule(op: int64 "),
         (
@@ -463,7 +463,7 @@ def test_a_picture_of_schedules_is_written(tmp_path):
     ("given", "message"),
     [
         ({"schedules": {}}, "needs at least one schedule"),
-        ({"lasts": (1.0,)}, "one for each of the 5 names"),
+        ({"lasts": (1.0,)}, "one duration for each of the 5 names"),
         ({"schedules": {"x": (BASE.op, BASE.chunk, BASE.microbatch[1:])}}, "three arrays .* the same shape"),
         ({"schedules": {"x": (BASE.op + 3, BASE.chunk, BASE.microbatch)}}, "must be 0 to 4"),
     ],

@@ -102,7 +102,7 @@ def test_an_optimizer_that_adds_up_over_steps_is_taken_as_it_is():
 SMALL = meshes.MODELS["dense"]
 REFUSED = {
     "heads": ({"tensor": 8}, {}, r"heads=4\): the mesh's axis 'tensor' has 8 devices"),
-    "layers": ({"pipe": 8}, {"microbatches": 8}, r"layers=4\): the mesh's axis 'pipe' has 8 devices"),
+    "layers": ({"pipe": 8}, {"microbatches": 8}, r"model of 4 layers\): .* the 8 pipeline stages"),
     "another axis": ({"model": 2}, {}, "axes are among data, pipe, tensor"),
     "a schedule and no pipe": ({"data": 2}, {"schedule": schedules.gpipe}, "no axis 'pipe'"),
     "a table of others": (
@@ -130,8 +130,8 @@ def test_what_does_not_fit_is_refused_before_anything_compiles(name):
 @pytest.mark.parametrize(
     "axes, batch, message",
     [
-        ({"data": 8}, (12, 8), r"batch of 12\): the mesh's axes \('data',\) have 8 devices"),
-        ({"sequence": 8}, (8, 6), r"tokens=6\): the mesh's axis 'sequence' has 8 devices"),
+        ({"data": 8}, (12, 8), r"batch of 12\): the batch must be split evenly over 8 devices"),
+        ({"sequence": 8}, (8, 6), r"the 6 tokens .* the 8 devices of the axis 'sequence'"),
     ],
 )
 def test_a_batch_that_cannot_be_split_is_refused(axes, batch, message):

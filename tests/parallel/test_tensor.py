@@ -287,7 +287,7 @@ def test_in_half_precision_only_half_precision_is_multiplied_and_sums_are_single
 
 
 def test_a_network_names_what_the_axis_does_not_divide():
-    with pytest.raises(ValueError, match=r"mlp\(outputs_of_layer_0=6\): the mesh's axis 'tensor' has 4 devices"):
+    with pytest.raises(ValueError, match=r"mlp: the 6 outputs of its layer 'layer_0' .* 4 devices .* 'tensor'"):
         networks.mlp(H, 6, 3).check({"tensor": 4})
     with pytest.raises(ValueError, match=r"cnn\(inputs_of_out=6\): .* has 4 devices"):
         networks.cnn((4, 4, 1), (4,), 6, 3).check({"tensor": 4, "data": 2})
@@ -311,7 +311,7 @@ def test_wrong_sizes_of_networks_are_refused(make, message):
 @pytest.mark.parametrize(
     ("f", "message"),
     [
-        (lambda x: tensor.matmul_scatter(x, jnp.ones((4, 4)), "tensor"), r"tokens=6\): .*'tensor' has 4 devices"),
+        (lambda x: tensor.matmul_scatter(x, jnp.ones((4, 4)), "tensor"), r"the 6 tokens .* 4 devices .*'tensor'"),
         (lambda x: conjugate.scattered(x, "tensor", 0), r"scattered\(x of shape \(6, 4\)\): .* 4 devices.*dimension 0"),
         (lambda x: conjugate.sliced(x, "tensor", 0), r"sliced\(x of shape \(6, 4\)\): .* dimension 0"),
         (lambda x: conjugate.exchanged(x, "tensor", 0, 1), r"exchanged\(x of shape \(6, 4\)\): .* dimension 0"),

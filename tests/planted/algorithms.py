@@ -195,7 +195,7 @@ FAULTS = [
     Fault(
         "builder: a client reads its examples beside DP-SGD",
         "jfed/algorithms/_builder/_client.py",
-        'check_examples(self._setting.where, self._work, "it looks at all examples of a client at once")',
+        'check_examples(self._setting.where, self._work, "this method uses all examples of a client at once")',
         "pass",
         "tests/privacy/test_combinations.py",
     ),

@@ -104,8 +104,8 @@ FAULTS = [
     Fault(
         "labels: stored flips of labels from 1 resume without a doubt",
         "jfed/experiment/folder/_revisions.py",
-        'among these", _flips_from_one)',
-        'among these", _in_float64)',
+        'start at 1", _flips_from_one)',
+        'start at 1", _in_float64)',
         "tests/experiment/test_labels_of_data.py -k stored_flips",
     ),
     Fault(

@@ -85,7 +85,7 @@ def test_metrics_that_take_real_still_get_it():
         (lambda: poisoning.dba(parts=[]), "list of triggers"),
         (lambda: poisoning.square(4)(jnp.zeros((2, 3, 32, 32))), "channels last"),
         (lambda: poisoning.square(value=(1, 2))(jnp.zeros((2, 8, 8, 3))), "3 channels"),
-        (lambda: poisoning.square(value=0.5)(jnp.zeros((2, 8, 8), jnp.uint8)), "cannot hold it"),
+        (lambda: poisoning.square(value=0.5)(jnp.zeros((2, 8, 8), jnp.uint8)), "cannot represent this value"),
         (lambda: poisoning.with_success(print, poisoning.label_flip(10)), "no target"),
         (lambda: poisoning.backdoor().goal({"x": jnp.zeros((1, 8, 8)), "y": jnp.zeros(1)}), "integers"),
     ],

@@ -307,7 +307,7 @@ def test_clients_take_part_in_turns():
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-5, rate=0.0), "give a rate above 0"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=1), "must be below 1,"),
         (lambda: privacy.noise_for(1.0, rounds=1, delta=0.01, rate=0.01), "must be below 0.01,"),
-        (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-16), "no delta below 1e-14"),
+        (lambda: privacy.noise_for(1.0, rounds=1, delta=1e-16), "cannot handle a delta below 1e-14"),
         (
             lambda: privacy.local_gaussian(clip=1.0, noise=1.0).update(jnp.zeros(2, jnp.int8), (), key=KEY),
             "before the compressor",

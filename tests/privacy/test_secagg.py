@@ -78,7 +78,7 @@ def test_a_server_that_asks_for_both_secrets_of_a_client_is_refused():
     with pytest.raises(ValueError, match="both secrets"):
         secagg.unmask(state, [neighbour], [neighbour])
     state, _ = secagg.unmask(state, [neighbour], [])
-    with pytest.raises(ValueError, match="answered already"):  # and not one after the other
+    with pytest.raises(ValueError, match="already answered"):  # and not one after the other
         secagg.unmask(state, [], [neighbour])
 
 
@@ -93,7 +93,7 @@ def test_a_changed_share_is_noticed():
     sender, message = next(iter(routed[0].items()))
     changed = routed[0] | {sender: message[:-1] + bytes([message[-1] ^ 1])}
     state, _ = secagg.mask(states[0], changed, VALUES[0])
-    with pytest.raises(ValueError, match="arrived changed"):
+    with pytest.raises(ValueError, match="cannot be decrypted"):
         secagg.unmask(state, [sender], [])
 
 

@@ -42,7 +42,7 @@ def test_masks_leave_no_bit_in_the_sum_of_those_who_report(lost):
 
 
 def test_one_client_alone_and_too_few_survivors_are_not_summed():
-    with pytest.raises(jax.errors.JaxRuntimeError, match="one client alone"):
+    with pytest.raises(jax.errors.JaxRuntimeError, match="only one client"):
         jax.block_until_ready(total_of(MASKED, weight=jnp.array([0.0, 0, 0, 2, 0, 0])))
     with pytest.raises(jax.errors.JaxRuntimeError, match="too many clients dropped out"):
         jax.block_until_ready(total_of(MASKED, lost=np.arange(6) < 3))
@@ -61,7 +61,7 @@ def test_more_clients_than_masks_are_meant_for_are_refused_at_once():
 
 
 def test_a_client_drawn_twice_is_still_alone():
-    with pytest.raises(ValueError, match="one client alone"):
+    with pytest.raises(ValueError, match="only one client"):
         summing_of_rounds._check_several(np.array([3, -1, 3]))
 
 

@@ -164,7 +164,7 @@ def other_order():
         (lambda: images().with_transform(to_tensors), images, {}, "only some of the data sets have a transform"),
         (lambda: images().with_transform(to_tensors), other_order, {}, "one number stands for the classes"),
         (lambda: images().with_transform(to_tensors), lambda: None, {"side": 4}, r"side=.*read as arrays"),
-        (both, lambda: "dev", {}, r"no such split. Name one of \['train', 'test'\]"),
+        (both, lambda: "dev", {}, r"no split 'dev'. Give one of its splits \['train', 'test'\]"),
         (lambda: by_writer("abc"), lambda: by_writer("bcd"), {}, "tested on the examples of others.*client=COLUMN"),
         (by_label, lambda: None, {}, "has no data set. Assign"),
         (lambda: [images(), images()], lambda: [images()], {}, "are not a list of the same length"),

@@ -171,13 +171,16 @@ def test_metrics_of_every_position_are_means_over_positions():
         ),
         (lambda _, x: {"hit": jnp.zeros(4)}, "the metric 'hit' is not a pair. .* must return {name: "),
         (lambda _, x: jnp.zeros(4), "return a ShapeDtypeStruct, not a dict. .* must return {name: "),
-        (lambda _, x: {"hit": (x["y"], jnp.ones(4))}, r"examples with 'label', 'pixels'\): metrics look up 'y'"),
+        (
+            lambda _, x: {"hit": (x["y"], jnp.ones(4))},
+            r"examples with 'label', 'pixels'\): the metrics function looks up 'y'",
+        ),
     ],
 )
 def test_metrics_that_do_not_fit_are_an_error_of_one_line(metrics, message):
     x = jnp.arange(10.0)
     with pytest.raises(ValueError, match=message) as error:
-        run.evaluate(metrics, (), {"pixels": x, "label": x} if "look up" in message else x, batch_size=4)
+        run.evaluate(metrics, (), {"pixels": x, "label": x} if "looks up" in message else x, batch_size=4)
     assert "\n" not in str(error.value)
 
 

@@ -332,7 +332,7 @@ def stream_clients(**options):
         (lambda: stream(every=0), r"stream\(every=0\)"),
         (lambda: stream(start=4), r"stream\(start=4\): start must lie in \[0, 3\]"),
         (lambda: stream(capacity=0), r"stream\(capacity=0\): .* at least 1; 31 is enough for any cohort"),
-        (lambda: stream(capacity=2**31), r"stream\(capacity=2147483648\): 1 buffers of that many rows are more"),
+        (lambda: stream(capacity=2**31), r"stream\(capacity=2147483648\): the buffers .* 2147483648 rows in all"),
         (lambda: stream(mesh=DEVICES, axis="x"), r"stream\(axis='x'\): the mesh has axes \('clients',\)"),
         (lambda: stream(source=POPULATION), r"stream\(source=Population\): source must be a Source"),
         (lambda: stream(sampler=sampling.uniform(13, steps=WORK.steps)), r"uniform\(cohort_size=13\)"),

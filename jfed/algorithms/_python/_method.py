@@ -90,11 +90,11 @@ class Method:
         try:
             return _snapshots.Snapshot(_snapshots.encoded(state, self._known[seed], adds_objects=adds_objects))
         except _snapshots.NotStorable as error:
-            raise ValueError(
-                f"{self.where}: state{error}, so a checkpoint cannot store it. Keep only arrays, numbers and strings "
-                "in the state, within dicts, lists or dataclasses, and create PyTorch modules and optimizers in the "
-                "function `state`."
-            ) from None
+            fix = error.fix or (
+                "Keep only arrays, numbers and strings in the state, within dicts, lists or dataclasses, and create "
+                "PyTorch modules and optimizers in the function `state`"
+            )
+            raise ValueError(f"{self.where}: state{error}, so a checkpoint cannot store it. {fix}.") from None
 
     # The clients' memories
 

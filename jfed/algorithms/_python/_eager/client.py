@@ -212,10 +212,11 @@ class Client:
             stored = self._surroundings(arguments).stored({_STATE: arguments.state}) if arguments.state else {}
             return stored | (of_object.stored({_ATTRIBUTES: attributes}) if of_object and attributes else {}) or None
         except _snapshots.NotStorable as error:
-            raise _Refused(
-                f"its {error}, so a checkpoint cannot store it. Keep only the arrays of that object, or create the "
-                "object outside the client or in the constructor of the client's class."
-            ) from None
+            fix = error.fix or (
+                "Keep only the arrays of that object, or create the object outside the client or in the constructor "
+                "of the client's class"
+            )
+            raise _Refused(f"its {error}, so a checkpoint cannot store it. {fix}.") from None
 
     def _parts(self, returned: Any) -> tuple[Any, Mapping, Mapping]:
         parts = (

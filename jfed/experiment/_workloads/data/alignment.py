@@ -98,8 +98,7 @@ def like_arrays(where: str, part: Any, train: Any) -> Any:
             if new := [name for name in own_classes if name not in number]:
                 raise ValueError(
                     f"{where}: these data have the class {new[0]!r}, which the training table lacks. Remove the rows "
-                    "of this class from the file, or spell the class as in the training table, and read the file "
-                    "again."
+                    "of this class from the file, or spell the class as in the training table, and read the file again."
                 )
             changed["y"] = np.where(y < 0, y, np.array([number[name] for name in own_classes], y.dtype)[y.clip(0)])
     if not changed:

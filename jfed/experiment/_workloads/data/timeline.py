@@ -66,8 +66,7 @@ def length_in(options: Values) -> Length | None:
     if found is None or (found[2] and found[2] not in _UNITS) or not 0 < float(found[1] or bool(found[2])) < np.inf:
         raise ValueError(
             f"compare(online={_validate.shown(value)}): `online` must be the length of a period. Give a duration in s, "
-            "min, h, d "
-            "or w, such as 6h, or a positive number."
+            "min, h, d or w, such as 6h, or a positive number."
         )
     return Length(float(found[1] or 1), _UNITS.get(found[2], ""))
 
@@ -86,8 +85,7 @@ def check_times(length: Length, times: "Times", column: str) -> None:
     if length.amount is not None and not length.unit and times.kind != "numbers":
         raise ValueError(
             f"compare(online={length.amount:g}): this period has no unit, but the column {column!r} has dates. Give a "
-            "duration such as 1d, or online=True for "
-            "a period for each date."
+            "duration such as 1d, or online=True for a period for each date."
         )
 
 
