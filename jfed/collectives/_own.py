@@ -71,9 +71,10 @@ def _by_vectors(tree: Tree, axis_name: Axis, where: str, all_reduce: Callable, o
     def sum_vector(vector: jax.Array, n: int) -> jax.Array:
         total = all_reduce(vector, axis_name, **options)
         if getattr(total, "shape", None) != vector.shape:
+            returned = "None" if total is None else f"the shape {jax.tree.map(jnp.shape, total)}"
             raise ValueError(
-                f"{where}: this all-reduce returns the shape {jax.tree.map(jnp.shape, total)} for an x of shape "
-                f"{vector.shape}. Let it return the sum over the workers, shaped like x."
+                f"{where}: this all-reduce returns {returned} for an x of shape {vector.shape}. Let it return the sum "
+                "over the workers, shaped like x."
             )
         return total
 

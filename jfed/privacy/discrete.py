@@ -72,7 +72,11 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
     """
     _validate.positive("discrete_gaussian", "clip", clip, "0.1 to 1 is usual")
     _validate.has_value(
-        "discrete_gaussian", "noise", noise, "Pass a Python float, or use privacy.gaussian, whose noise may be traced"
+        "discrete_gaussian",
+        "noise",
+        noise,
+        "Pass a Python float, or use privacy.gaussian, whose noise may be traced",
+        decides="the scale of the integers, before compilation",
     )
     _validate.positive("discrete_gaussian", "noise", noise, "privacy.noise_for computes the noise for a target epsilon")
     _validate.at_least_one(

@@ -223,7 +223,9 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         sweep whose settings share a round's clients.
     """
     for name, rate in (("corrupt", corrupt), ("dropout", dropout)):
-        _validate.has_value("masks", name, rate, "Pass a Python float; its value does not affect the sum")
+        _validate.has_value(
+            "masks", name, rate, "Pass a Python float", decides="the number of neighbours, before compilation"
+        )
     _validate.within("masks", "corrupt", corrupt, 0.0, 1.0, "0.05 is usual")
     _validate.within("masks", "dropout", dropout, 0.0, 1.0, "0.05 is usual")
 

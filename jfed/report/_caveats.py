@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 FILE = "jfed_effects.json"
 OUTDATED = "outdated"
 """The fact of a cell that says what has changed since an earlier call trained it."""
-_UNUSED = " That is, the method ignores this option. Change the method, or give the option to the other methods only."
 
 
 def events_in(folder: Path) -> list[Event]:
@@ -75,11 +74,7 @@ def notes(result: "Comparison", keys: Sequence[tuple[str, str]]) -> list[str]:
     """A line for each of some rows that has caveats."""
     names = [", ".join(filter(None, labels)) for labels in result.words.of_cells(list(keys))]
     pairs = zip(names, by_row(result, keys), strict=True)
-    return [
-        f"Note: {name} cannot be marked as the best: {text}." + _UNUSED * text.endswith("not acted on it")
-        for name, text in pairs
-        if text
-    ]
+    return [f"Note: {name} cannot be marked as the best: {text}." for name, text in pairs if text]
 
 
 def uncounted(result: "Comparison", name: str) -> set[tuple[str, str]]:

@@ -238,7 +238,7 @@ def test_an_exception_names_client_and_round_and_begins_in_the_users_code():
         (plain, privacy.private_examples(WORK, clip=1, noise=1, batch_size=BATCH), "DP-SGD clips.*privacy=central:8"),
         (plain, poisoning.malicious(WORK, BAD, poisoning.Attack(gradient=lambda g, _: g)), "needs the gradients"),
         (Stale, WORK, "only its constructor takes `weights`.*a method `fit` with the argument `weights`"),
-        (lambda model: model, WORK, "`model` is unknown. Choose among weights, dataset"),
+        (lambda model: model, WORK, "`model` is not a name .* among weights, dataset"),
         (lambda net: net, WORK, "`net` needs a model of models.from_torch"),
         (lambda weights: None, WORK, "client 0 is refused in round 1: it returns None. Return its weights"),
         (lambda weights: (weights, {"mean": 1.0}), WORK, "returns further arrays, which its server cannot average"),

@@ -410,7 +410,9 @@ def test_a_finding_names_the_line_of_the_user_also_for_the_kits():
     (found,) = lint.check(on(second), ROWS)
     line = second.__code__.co_firstlineno + 1
     assert found.where == f"{__file__}:{line}"
-    with pytest.raises(ValueError, match=rf"test_lint.py:{line}: divergent collective: ppermute over 'd' in a cond"):
+    with pytest.raises(
+        ValueError, match=rf"test_lint.py:{line}: divergent collective: ppermute over 'd' is inside a cond"
+    ):
         lint.require(on(second), ROWS)
 
 

@@ -319,5 +319,5 @@ def test_a_chain_in_an_order_that_leaves_a_link_nothing_is_refused():
 
 def test_what_needs_more_than_its_payload_cannot_be_sent_undecoded():
     link = optax.chain(compress.random_k(0.5), compress.undecoded())
-    with pytest.raises(ValueError, match="hold seed besides"):
+    with pytest.raises(ValueError, match="also contain seed"):
         jax.eval_shape(link.update, jnp.ones(10), link.init(jnp.ones(10)), round=0)

@@ -102,7 +102,7 @@ def test_an_all_reduce_takes_words_and_tells_each_device_its_part():
     [
         ("topp_k:1", "Do you mean top_k"),
         ("top_k", "such as 0.01 or k=1"),
-        ("top_k:1%", "top_k:0.01 works"),
+        ("top_k:1%", "for example top_k:0.01"),
         ("rand_k:0", "k=0"),
         ("error_feedback", "compresses nothing"),
         ("perm_k", "number of senders"),

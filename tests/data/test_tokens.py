@@ -50,7 +50,7 @@ def test_a_batch_is_cut_within_the_special_tokens(tmp_path):
     pair = tokenizer.batch([("a a a", "b")], 6)
     assert pair["tokens"].tolist() == [[2, 6, 6, 3, 7, 3]] and pair["types"].tolist() == [[0, 0, 0, 0, 1, 1]]
     assert load(tmp_path, "bert", {}, truncation_side="left").batch(["a a b"], 4).tolist() == [[2, 6, 7, 3]]
-    for texts, words in (("a", "put it in a list"), ([None], "text 1 is None"), ([("a", "b")], "no room")):
+    for texts, words in (("a", "put it in a list"), ([None], "text 1 of the batch is None"), ([("a", "b")], "no room")):
         with pytest.raises(ValueError, match=words):
             tokenizer.batch(texts, 3)
 

@@ -172,7 +172,7 @@ def with_penalty(mu):
 
 
 def test_a_node_names_a_variable_of_its_own_method_that_differs():
-    with pytest.raises(Exception, match=r"another `mu` \(0.5 there and 2.0 here\)"):
+    with pytest.raises(Exception, match=r"different `mu` than this node \(0.5 there and 2.0 here\)"):
         deployed(with_penalty(0.5), deploy.here(with_penalty(2.0), PARAMS, POPULATION))
 
 

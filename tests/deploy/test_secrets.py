@@ -190,7 +190,7 @@ def test_the_budget_of_a_mechanism_lasts_for_its_rounds_and_no_longer(kind):
     [
         slow({"fewest": 3}, "sends messages outside a secure sum"),
         slow({"budget": 3}, "messages that no noise covers"),
-        ({"fewest": 1}, "the sum of one update would reveal that update"),
+        ({"fewest": 1}, "a sum of only one update would reveal"),
         ({"budget": 8.0}, "give a privacy.mechanism"),
         ({"budget": 3, "simulated_noise": True}, "the server knows that noise"),
     ],

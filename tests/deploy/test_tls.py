@@ -119,7 +119,7 @@ def test_names_say_who_is_missing_and_admit_no_further_client(tmp_path):
         address = probe.getsockname()
         probe.close()
         third = threads.submit(deploy.run_node, echo(2), address, authkey=KEY, timeout=10)
-        with pytest.raises(ValueError, match="start nodes bern, oslo"):
+        with pytest.raises(ValueError, match="Start nodes bern, oslo"):
             with deploy.listen(address, authkey=KEY, nodes=1, timeout=1, names=["bern", "oslo"]):
                 pass
         with pytest.raises(ValueError, match="only the clients 0 to 1"):

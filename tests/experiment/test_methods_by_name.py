@@ -204,7 +204,7 @@ def test_peers_that_all_average_with_each_other_differ_only_in_their_heads():
 
 @pytest.mark.parametrize("name", NEEDS)
 def test_a_method_that_needs_objects_of_the_users_names_them(name):
-    with pytest.raises(ValueError, match=f"{name} needs [^;]*{NEEDS[name]}"):
+    with pytest.raises(ValueError, match=f"{name} [^;]*needs [^;]*{NEEDS[name]}"):
         cell_of(name).made()
 
 

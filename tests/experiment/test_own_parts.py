@@ -126,7 +126,7 @@ def test_a_declared_strategy_gets_its_uplink_made_and_another_function_the_text(
 
 
 def test_a_missing_file_is_named():
-    with pytest.raises(ValueError, match=r"there is no file .*/gone\.py;"):
+    with pytest.raises(ValueError, match=r"there is no file .*/gone\.py\. Give"):
         uplink("top_k:0.1+gone.py:ours+ef")
 
 

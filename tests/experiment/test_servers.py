@@ -71,7 +71,7 @@ def test_a_server_may_come_from_a_file(tmp_path):
         ({"server": optax.sgd(1.0), "server_rate": 3}, "not used by any method"),
         ({"server": "adan"}, "do you mean adam"),
         ({"server": 3}, "or server_rate"),
-        ({"server_rate": -1}, "server_rate=1"),
+        ({"server_rate": -1}, "set it with server_rate"),
     ],
 )
 def test_a_value_that_would_not_count_is_refused(values, message):

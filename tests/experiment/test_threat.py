@@ -188,7 +188,7 @@ def without_work(loss):
         ("fedavg", {"attack": "backdoor", "attackers": 1.0}, "a share below 1"),
         ("fedavg", {"attack": "backdoor", "attack_start": 4}, "start earlier"),
         ("fedavg", {"attack": poisoning.backdoor}, "call it"),
-        ("fedavg", {"attackers": 2}, "give an attack"),
+        ("fedavg", {"attackers": 2}, "Give an attack"),
         ("fedavg", {"attack": "dba", "byzantine": 2}, "an aggregator by name"),
         ("fedavg", {"defense": "krum"}, "do you mean aggregator"),
         ("fedavg", {"aggregator": "nnm"}, r"write nnm\+median"),

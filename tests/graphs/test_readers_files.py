@@ -143,7 +143,7 @@ def test_other_data_are_no_graphs(tmp_path):
 
 @pytest.mark.parametrize("option", ["label", "edges"])
 def test_options_of_other_formats_are_refused(tmp_path, option):
-    with pytest.raises(ValueError, match=f"{option}=.*Remove {option}="):
+    with pytest.raises(ValueError, match=f"{option}=.*[Rr]emove {option}="):
         readers.read(write_tu(tmp_path), **{option: "a"})
 
 

@@ -89,8 +89,7 @@ def memorising(way, shortcut):
 def note_of(result, label="ours"):
     """What the table says of a row below it."""
     start = f"Note: {label} cannot be marked as the best: "
-    lines = [line.removeprefix(start) for line in result.table().splitlines() if line.startswith(start)]
-    return "".join(line.partition(" That is,")[0] for line in lines)
+    return "".join(line.removeprefix(start) for line in result.table().splitlines() if line.startswith(start))
 
 
 def is_marked(result, label="ours"):

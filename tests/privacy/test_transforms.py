@@ -223,5 +223,5 @@ def test_a_users_sum_of_integers_refuses_its_derivative():
     ],
 )
 def test_a_traced_float_whose_value_is_needed_is_refused(make):
-    with pytest.raises(ValueError, match=r"=<traced>\): .* Give a Python float"):
+    with pytest.raises(ValueError, match=r"=<traced>\): .* Pass a Python float"):
         jax.eval_shape(make, 0.1)

@@ -210,7 +210,7 @@ def test_the_first_place_with_room_is_chosen(backend, free, host, wanted, monkey
 
 @pytest.mark.parametrize("place", ["cpu", "host:folder", None])
 def test_an_unknown_place_is_refused(place):
-    with pytest.raises(ValueError, match="choose device, sharded, host, disk"):
+    with pytest.raises(ValueError, match="one of device, sharded, host, disk"):
         run.init(METHOD, PARAMS, client_state=place)
 
 

@@ -327,8 +327,8 @@ def stream_clients(**options):
     ("call", "message"),
     [
         (lambda: stream(rounds=0), r"stream\(rounds=0\): rounds must be"),
-        (lambda: run.stream(METHOD, THREE, SOURCE, START, 3, rounds=1), r"stream\(key=3\): make a key"),
-        (lambda: run.stream_clients(METHOD, [], START, 3, **OF_THREE), r"stream_clients\(key=3\): make a key"),
+        (lambda: run.stream(METHOD, THREE, SOURCE, START, 3, rounds=1), r"stream\(key=3\): .*make a key"),
+        (lambda: run.stream_clients(METHOD, [], START, 3, **OF_THREE), r"stream_clients\(key=3\): .*make a key"),
         (lambda: stream(every=0), r"stream\(every=0\)"),
         (lambda: stream(start=4), r"stream\(start=4\): start must lie in \[0, 3\]"),
         (lambda: stream(capacity=0), r"stream\(capacity=0\): .* at least 1; 31 is enough for any cohort"),
