@@ -205,6 +205,15 @@ def test_a_model_that_has_trained_on_the_stream_is_no_fair_start(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_filter_reports_whom_it_has_left_out_of_a_stream(tmp_path):
+    everywhere = pd.concat([FRAME.assign(site=site, y=Y + site / 100) for site in range(6)])
+    threat = {"attack": "sign_flip", "attackers": 1, "aggregator": "krum"}
+    result = compared(["fedavg"], tmp_path, everywhere, **threat)
+    assert result["fedavg"]["malicious_left_out"][0, -1] == 1
+    assert result["fedavg"]["honest_left_out"][0, -1] == pytest.approx(4 / 5)  # Krum keeps one update
+
+
+@pytest.mark.slow
 def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_scores(tmp_path):
     with warnings.catch_warnings(action="ignore", category=messages.DoubtfulTraining):  # three clients are few
         result = compared(["fedavg"], tmp_path, privacy="central:8", public_data=FRAME[:20], every=6)

@@ -37,6 +37,7 @@ class Evaluation(NamedTuple):
     by_client: Callable[[Tree, Tree, Population], Means] | None = None  # leaves [N]
     # `(state, examples, population, their rows)` for held-out clients, if `means` would give them others' models
     of_newcomers: Callable[[Tree, Tree, Population, "Newcomers | None"], Means] | None = None
+    of_state: Callable[[Tree], Means] = lambda state: {}  # those results of `means` that need no examples
 
     def changed_by(self, around: Callable[..., Means]) -> "Evaluation":
         """The evaluation whose means on any test set are `around(the function for that set, its arguments...)`."""

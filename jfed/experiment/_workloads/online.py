@@ -170,7 +170,8 @@ class Online(Examples):
             return parts.global_model(state.method, clients.remembered(population.examples, state.round - 1))
 
         def means(state: Tested, test: Tree, population: Population) -> Means:
-            return state.all.means() | {f"recent_{name}": x for name, x in state.recent.means().items()}
+            recent = {f"recent_{name}": x for name, x in state.recent.means().items()}
+            return state.all.means() | recent | parts.evaluation.of_state(state.method)
 
         return Made(
             algorithm=self._tested_first(parts, values),

@@ -183,11 +183,14 @@ def _under_attack(cell: "Cell", values: Values) -> Changes:
 def _with_counts(evaluation: Evaluation, shown: tuple[str, ...]) -> Evaluation:
     """Adds the shares of the clients that a filter has left out; NaN as long as it has received no such message."""
 
-    def added(function: Callable, state: Tree, *others: Any) -> dict[str, Any]:
+    def left_out(state: Tree) -> dict[str, Any]:
         shares = aggregate.shares_left_out(state)
-        return function(state, *others) | {name: shares[name] for name in shown}
+        return {name: shares[name] for name in shown}
 
-    return evaluation.changed_by(added)
+    def added(function: Callable, state: Tree, *others: Any) -> dict[str, Any]:
+        return function(state, *others) | left_out(state)
+
+    return evaluation.changed_by(added)._replace(of_state=left_out)
 
 
 PROTOCOL = Wrapper(_in_protocol)  # an option of the whole call, which no cell has among its values
