@@ -40,7 +40,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
     >>> transform_of("federated", "server", optax.adam)
     Traceback (most recent call last):
     ...
-    ValueError: federated(server=<function adam>): give an optax optimizer, such as optax.sgd(0.1).
+    ValueError: federated(server=<function adam>): this is not an optax transform; give an optax optimizer, ...
 
     An optimizer that asks for more than it is given, such as L-BFGS for the loss as a function, is refused when it is
     traced.

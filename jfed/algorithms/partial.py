@@ -249,9 +249,9 @@ def _warn_if_only_head_trains(work: ClientWork, head_epochs: int) -> None:
     if _validate.is_concrete((epochs, head_epochs)) and int(epochs) <= int(head_epochs):
         messages.warn(
             messages.DoubtfulTraining,
-            f"fedrep(head_epochs={head_epochs}): its work has epochs={int(epochs)}, so the shared layers never train "
-            "unless the sampler gives more steps",
-            f"Give the work epochs={int(head_epochs) + 1}",
+            f"fedrep(head_epochs={head_epochs}): the head's epochs are part of a client's local epochs, which are only "
+            f"{int(epochs)}, so the shared layers never train unless the sampler gives more steps",
+            f"Set epochs={int(head_epochs) + 1} in local.sgd",
         )
 
 

@@ -157,10 +157,15 @@ def stored(where: str, examples: Tree) -> list[tuple[str, np.ndarray]]:
 
 def rows_of(where: str, leaves: list[tuple[str, np.ndarray]]) -> int:
     """Returns the number of rows, which all leaves must share."""
-    if not leaves or any(leaf.ndim == 0 for _, leaf in leaves):
+    if not leaves:
         raise ValueError(
-            f"{_of_examples(where)}: examples must be a tree of arrays with one row for each example, such as "
-            f"{{'x': x, 'y': y}}. Stack single examples into arrays first, with np.stack."
+            f"{_of_examples(where)}: there are no arrays. Give a tree of arrays with one row for each example, such as "
+            "{'x': x, 'y': y}."
+        )
+    if scalars := [name for name, leaf in leaves if leaf.ndim == 0]:
+        raise ValueError(
+            f"{_of_examples(where)}: leaf {scalars[0]} is a single number, but it must be an array with one row for "
+            "each example. Remove this leaf, or join the values of all examples with np.stack."
         )
     first, rows = leaves[0][0], leaves[0][1].shape[0]
     for name, leaf in leaves:

@@ -147,5 +147,6 @@ class Member:
         if partners + 1 < self._fewest:
             raise ValueError(
                 f"the server could decrypt a sum of {partners + 1} updates, but this node demands at least "
-                f"{self._fewest}. Let more nodes take part in a round, or lower Node(fewest=)."
+                f"{self._fewest}. Let more nodes take part in a round, or lower `fewest` in Node and in "
+                "privacy.secure_aggregation (`secure_sum` in compare)."
             )

@@ -79,12 +79,14 @@ class SecureSum:
             if min(filter(None, demands.values()), default=0) > len(ids):
                 raise ValueError(
                     f"deploy.over: each node demands a secure sum of more than the {len(ids)} updates that a round can "
-                    "have. Sample more nodes per round, or lower Node(fewest=) at the nodes."
+                    "have. Sample more nodes per round, or lower `fewest` in Node and in privacy.secure_aggregation "
+                    "(`secure_sum` in compare)."
                 )
             if not members or len(members) < len(fixed):  # waiting has not helped, or could not
                 _works.tell(
                     "the secure sum is discarded, because the nodes demand a sum of more updates than the "
-                    f"{len(demands)} nodes that answered can give. Start more nodes, or lower Node(fewest=)"
+                    f"{len(demands)} nodes that answered can give. Start more nodes, or lower `fewest` in Node and in "
+                    "privacy.secure_aggregation (`secure_sum` in compare)"
                 )
                 break
             for i in sorted(demands.keys() - members - without_update):

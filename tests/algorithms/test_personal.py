@@ -79,5 +79,5 @@ def test_in_fedrep_momentum_does_not_move_the_part_that_rests():
 def test_fedrep_warns_if_its_work_has_no_epoch_for_the_shared_layers(make):
     work = make(problem.loss, optax.sgd(0.1), epochs=2)
     jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=1, **ALL).init, PARAMS)
-    with pytest.warns(messages.DoubtfulTraining, match="never train .* Give the work epochs=3"):
+    with pytest.warns(messages.DoubtfulTraining, match="never train .* Set epochs=3"):
         jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=2, **ALL).init, PARAMS)

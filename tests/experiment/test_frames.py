@@ -100,3 +100,9 @@ def test_columns_in_another_order_are_matched_by_name_and_a_frame_without_a_labe
         data_of(train, test, validation=test["x"])
     with pytest.raises(ValueError, match="needs the column to predict"):
         data_of(train["x"], 0.2)
+
+
+def test_a_file_of_arrays_is_not_taken_for_a_table(tmp_path):
+    np.savez(tmp_path / "rows.npz", x=np.ones((8, 2)), y=np.arange(8) % 2)
+    with pytest.raises(ValueError, match=r"no examples from a \.npz file.* --data mine.py:load"):
+        data_of(tmp_path / "rows.npz", 0.2)

@@ -63,3 +63,9 @@ def test_labels_may_lack_an_axis_of_one_but_are_never_rearranged():
     np.testing.assert_allclose(loss((), {"x": LOGITS[:, :1], "y": np.zeros(8)}), np.logaddexp(0, LOGITS[:, 0]), 1e-5)
     with pytest.raises(ValueError, match="torch_loss"):
         loss((), {"x": X[:2], "y": X[:2].swapaxes(1, 3)})
+
+
+def test_the_refusal_of_a_criterion_names_no_argument_of_from_torch():
+    loss = models.torch_loss(IDENTITY, lambda z, y: F.mse_loss(z.tanh().erfinv(), y))
+    with pytest.raises(ValueError, match="erfinv is not known to jfed.* Write the criterion without"):
+        loss((), {"x": LOGITS, "y": LOGITS})

@@ -201,8 +201,8 @@ def _check_shard(path: Path) -> None:
         _token_files.map_npy(path)  # which says why it holds no tokens
     if path.suffix.lower() in _TOKENS:
         raise ValueError(
-            f"{path}: this is a file of tokens, but other files of the source are not. Give only token files, or only "
-            "text files."
+            f"{path}: this is a file of tokens, which cannot be read together with texts or from a list of folders. "
+            "Give only token files, as in 'data/*/*.npy', or only text files."
         )
     if _suffix(path) in _TOKENS:
         raise ValueError(f"{path}: a file of tokens cannot be read while it is compressed. Unpack it first.")

@@ -275,8 +275,8 @@ def _scaled_by_history(online: Online) -> Online:
         return online
     if online.blueprint.inputs is not None:
         raise ValueError(
-            "compare(standardise=True): online learning scales inputs by its first periods, the history, but that has "
-            "no example from which to take mean and deviation. Give a higher `history`, or standardise=False."
+            "compare(standardise=True): online learning takes the mean and deviation of the inputs from the first "
+            "periods (`history`), but these have no example. Give a higher `history`, or standardise=False."
         )
     return online if online.blueprint.targets is None else online.with_blueprint({"targets": blueprints.UNSCALED})
 

@@ -290,10 +290,9 @@ def lazy(topology: Topology, share: float = 0.5) -> Topology:
     [[0.5 0.5]
      [0.5 0.5]]
     """
-    _validate.positive("lazy", "share", share, "use 0.5, which makes all eigenvalues of the mixing matrix non-negative")
-    _validate.within(
-        "lazy", "share", share, 0, 1, "use 0.5, which makes all eigenvalues of the mixing matrix non-negative"
-    )
+    fix = "use 0.5, which makes all eigenvalues of a symmetric mixing matrix non-negative"
+    _validate.positive("lazy", "share", share, fix)
+    _validate.within("lazy", "share", share, 0, 1, fix)
     return topology._replace(
         name=f"lazy {topology.name}", own=1 - share + share * topology.own, weight=share * topology.weight
     )

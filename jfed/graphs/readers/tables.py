@@ -59,7 +59,10 @@ def read_tables(
       The graph, with its nodes in the order of their table.
     """
     if unknown := sorted(options.keys() - {*_OPTIONS}):
-        raise ValueError(f"read_tables: {unknown[0]}= does not apply to the tables of a graph. Remove this argument.")
+        raise ValueError(
+            f"read_tables: there is no option {unknown[0]}= for the tables of a graph. Remove it, or use one of the "
+            f"options {', '.join(_OPTIONS)}."
+        )
     if task not in (None, "classification", "regression"):
         raise ValueError(f"read_tables(task={task!r}): it must be 'classification' or 'regression'.")
     ends = [str(name) for name in _validate.listed(ends)]

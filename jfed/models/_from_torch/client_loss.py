@@ -274,9 +274,10 @@ def _refuse_tracers(function: Callable) -> None:
         for name, value in variables:
             if isinstance(value, jax.core.Tracer):
                 raise methods.TracedVariable(
-                    f"torch_loss: the function reads {name} from an enclosing scope, but JAX is tracing that value, "
-                    "so PyTorch cannot use it. Pass the value as the context, which the function gets as its fourth "
-                    "argument."
+                    f"torch_loss: the function reads the variable `{name}` from an enclosing scope, but JAX is tracing "
+                    "its value, so PyTorch cannot use it. Read the value from the function's fourth argument, and "
+                    f"supply it by server.train_clients(params, context={name}), or return it from `begin` in "
+                    "algorithms.build."
                 )
 
 

@@ -108,7 +108,7 @@ class _Criterion:
                 except lines.NotConverted as error:
                     errors.append(error)
         problem = str(errors[0]).removeprefix("from_torch: ").replace("the module", "the criterion", 1)
-        raise ValueError(f"torch_loss(criterion): {problem}") from errors[0]
+        raise ValueError(f"torch_loss(criterion): {errors[0].for_criterion or problem}") from errors[0]
 
     def _exported(self, tensors: list[torch.Tensor], copies: int, summed: bool) -> _Exported:
         is_module = isinstance(self._function, torch.nn.Module)

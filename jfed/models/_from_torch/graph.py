@@ -219,11 +219,10 @@ class Graph:
             )
             raise lines.refusal(what, lines.of_node(node))
         if name not in self._table:
-            what = (
-                f"the PyTorch operation {name} is not known to jfed, so it cannot be converted. Write a JAX function "
-                f"f for this operation, and pass operations={{{name!r}: f}} to from_torch"
-            )
-            raise lines.refusal(what, lines.of_node(node))
+            what = f"the PyTorch operation {name} is not known to jfed, so it cannot be converted"
+            fix = f"Write a JAX function f for this operation, and pass operations={{{name!r}: f}} to from_torch"
+            for_criterion = f"{what}. Write the criterion without this operation, or write the loss in JAX"
+            raise lines.refusal(f"{what}. {fix}", lines.of_node(node), for_criterion=for_criterion)
 
     def _mixes_rows(self, node: Node) -> bool:
         row = self._table.get(exporting.name_of(node.target)) if node.op == "call_function" else None

@@ -19,10 +19,17 @@ class NotConverted(_validate.RefusedCode):
     """A module does something that has no counterpart in JAX."""
 
     has_line = False  # whether its message names one
+    for_criterion = ""  # the message for a criterion, which takes no arguments of `from_torch`
 
 
-def refusal(what: str, frames: Iterable[traceback.FrameSummary] = ()) -> NotConverted:
-    """An error with the innermost line of the user's, or else that of one of PyTorch's layers."""
+def refusal(what: str, frames: Iterable[traceback.FrameSummary] = (), *, for_criterion: str = "") -> NotConverted:
+    """An error with the innermost line of the user's, or else that of one of PyTorch's layers.
+
+    Args:
+      what: the problem and its fix.
+      frames: the calls in which it arose.
+      for_criterion: replaces `what` for a criterion, if the fix is an argument of `from_torch`.
+    """
     users, layers = None, None
     for frame in frames:
         if frame.filename.startswith(_KIT) and frame.name == "forward":
@@ -35,6 +42,7 @@ def refusal(what: str, frames: Iterable[traceback.FrameSummary] = ()) -> NotConv
     place = f" See {found.filename}:{found.lineno}: {found.line}" if found else ""
     error = NotConverted(f"from_torch: {what.removesuffix('.')}.{place}")
     error.has_line = found is not None
+    error.for_criterion = f"{for_criterion}.{place}" if for_criterion else ""
     return error
 
 

@@ -88,10 +88,12 @@ def forward(module: torch.nn.Module, call: Callable, tensors: Sequence[torch.Ten
             raise
         except Exception as error:
             shapes = " and ".join(f"{_torch.numpy_dtype(x.dtype)}{list(x.shape)}" for x in tensors)
-            what = f"the module fails in PyTorch for inputs {shapes} ({lines.first_line(error)})"
+            what = f"fails in PyTorch for inputs {shapes} ({lines.first_line(error)})"
             raise lines.refusal(
-                f"{what}. Give your data, and the example in from_torch, the shapes and dtypes that this code expects",
+                f"the module {what}. Give your data, and the example in from_torch, the shapes and dtypes that this "
+                "code expects",
                 lines.of_error(error),
+                for_criterion=f"the criterion {what}. Give predictions and labels the shapes and dtypes it expects",
             ) from error
         watched.check_draws()
     return found

@@ -121,7 +121,7 @@ def check(schedule: Schedule) -> None:
     >>> check(gpipe(2, 2)._replace(microbatches=3))
     Traceback (most recent call last):
     ...
-    ValueError: schedule(microbatch=2): device 0 never does forward of chunk 0, microbatch 2; give it a tick.
+    ValueError: schedule(microbatch=2): device 0 never does forward of chunk 0, microbatch 2, so the schedule is ...
     """
     _check_table(schedule)
     p, stages = schedule.op.shape[1], schedule.chunks * schedule.op.shape[1]

@@ -88,7 +88,7 @@ def simulated(duration: Duration, bound: int | None = None) -> Arrivals:
     if not callable(duration):
         raise ValueError(
             f"simulated(duration={duration!r}): it must be a function (key, cohort) that returns the seconds that each "
-            "worker needs. Give one such as jfed.availability.lognormal(1.0)."
+            "worker needs. Give one such as jfed.availability.lognormal(1.0, sigma=0.5)."
         )
     _server.check_bound("simulated", bound)
 

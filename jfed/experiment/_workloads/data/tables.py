@@ -22,6 +22,8 @@ from jfed.experiment.options import OPTIONS, of_reader
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.table import Rules, Table
 
+_OF_ARRAYS = (".npz", ".pkl", ".pickle", ".pt", ".pth", ".h5", ".hdf5", ".mat")
+
 
 def are_several(source: Any) -> bool:
     """Whether a value is a dict of tables by name, or a folder of tables, such as one for each site."""
@@ -70,6 +72,11 @@ def read(
         )
     if "label" not in own and frames.is_frame(source):
         raise ValueError("compare(train): a DataFrame needs the column to predict. Name it, as in label='outcome'.")
+    if "label" not in own and is_file and source.suffix.lower() in _OF_ARRAYS:
+        raise ValueError(
+            f"compare({source}): jfed reads no examples from a {source.suffix} file. Load it in a Python function that "
+            "returns {'x': x, 'y': y}, and name that function, as in --data mine.py:load."
+        )
     if "label" not in own:
         raise ValueError(
             f"compare({source}): a table needs the column to predict, so name it with --label COLUMN. If the file "

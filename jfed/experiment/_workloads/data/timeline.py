@@ -194,8 +194,9 @@ def _with_rules_of_history(whole: Data, is_history: np.ndarray) -> Data:
     assert whole.rules is not None
     if later := [name for name, words in before.items() if whole.rules.columns[name] != words]:
         messages.note(
-            f"The columns {_validate.shown(later)} have categories that first appear after the history, and these "
-            "count as missing values. To keep them, give a table that has all categories as public_data=FILE."
+            f"The columns {_validate.shown(later)} have categories that do not occur in the first periods (`history`), "
+            "so jfed treats these categories as missing values. To keep them, pass public_data=FILE with a table that "
+            "contains every category."
         )
     return whole
 
