@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import algorithms, data, experiment, models, report
+from jfed import algorithms, data, experiment, messages, models, report
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,8 +72,11 @@ TEXT_RATES = {
 
 def main(config: Config) -> None:
     """Sweeps every method on every task, then shows the best settings and how much the learning rates matter."""
-    if config.tasks == ("shakespeare",) and (config.data is not None or config.is_on_command_line("model")):
-        raise ValueError("--data and --model are for the tasks skewed and even. Add one of these to --tasks.")
+    has_own_task = config.data or config.label or config.client or config.model != Config.model
+    if set(config.tasks) == {"shakespeare"} and has_own_task:
+        raise ValueError("--data, its columns and --model are for the tasks skewed and even. Add one to --tasks.")
+    if "shakespeare" in config.tasks and has_own_task:
+        messages.note("The task shakespeare has its own data and model. To leave it out, give --tasks skewed even.")
     tasks = {name: shakespeare(config) if name == "shakespeare" else images(config, name) for name in config.tasks}
     # With a server rate of 1, this is FedAvg as in its paper.
     fedavg = lambda work, server_rate, **options: algorithms.federated(work, server=optax.sgd(server_rate), **options)  # noqa: E731

@@ -111,7 +111,10 @@ def attacked(
     key: jax.Array,
     attacker: str = "person",
 ) -> dict[str, float]:
-    """How well the party `attacker` tells labels from what it is sent of 20 batches; means over batches."""
+    """How well the party `attacker` tells labels from what it is sent of 20 batches; means over batches.
+
+    A batch of one class has no AUC, and is left out.
+    """
     batch_size = min(batch_size, len(train["y"]))
 
     @jax.jit
@@ -122,8 +125,13 @@ def attacked(
         scores = vertical.by_norm(gradients), vertical.by_cosine(gradients, known)
         return jnp.stack([vertical.auc(score, batch["y"]) for score in scores])
 
-    batches = min(20, len(train["y"]) // batch_size)
-    found = [one(jnp.int32(i * batch_size), jax.random.fold_in(key, i)) for i in range(batches)]
+    labels = np.asarray(train["y"])
+    batches = [i for i in range(len(labels) // batch_size) if np.ptp(labels[i * batch_size :][:batch_size])][:20]
+    if not batches:
+        raise ValueError(
+            f"label_leakage: no batch of {batch_size} rows has both classes. Raise --batch-size or --rows."
+        )
+    found = [one(jnp.int32(i * batch_size), jax.random.fold_in(key, i)) for i in batches]
     mean = np.mean(found, axis=0)
     return dict(zip(("norm", "cosine"), np.maximum(mean, 1 - mean).tolist(), strict=True))
 

@@ -80,12 +80,9 @@ def main(config: Config) -> None:
             f"scaffold_similarity(rounds={config.rounds}): each of the {len(config.similarities)} similarities needs "
             "its number of rounds. Give as many --rounds as --similarities."
         )
+    train = {name: x[:used] for name, x in train.items()}
     if config.data is None:
-        train = {name: x[:used] for name, x in train.items()}
         train, test = ({"x": data.downscale(part["x"], config.side), "y": part["y"]} for part in (train, test))
-    else:  # whose rows may be sorted by label
-        rows = np.random.default_rng(0).permutation(len(train["y"]))[:used]
-        train = {name: x[rows] for name, x in train.items()}
     settings = {}
     for share, rounds in zip(config.similarities, config.rounds, strict=True):
         key, count = jax.random.key(0), config.num_clients
@@ -118,7 +115,8 @@ def main(config: Config) -> None:
     )
     paper = {(label(name, e), titled(0)): rounds for name, row in PAPER.items() for e, rounds in row.items()}
     paper = {cell: rounds for cell, rounds in paper.items() if result.has(*cell)}
-    print(result.table(columns=["round_to_target", "tuned"], beside={"paper, to 50 % on EMNIST": paper}), "\n")
+    beside = {"paper, to 50 % on EMNIST": paper} if config.data is None else None
+    print(result.table(columns=["round_to_target", "tuned"], beside=beside), "\n")
     report.finish(result.run, summary_of(config, result) | least_similar(config, result))
 
 

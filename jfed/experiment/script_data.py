@@ -110,9 +110,13 @@ class DataOptions(Options):
         return given or _read(usual, {}, download=self.download)
 
     def given_dataset(self) -> ClassificationData | None:
-        """Reads the data that `--data` names, if any. Pixels are scaled to [0, 1], and tables are standardised."""
+        """Reads the data that `--data` names, if any.
+
+        Pixels are scaled to [0, 1], and tables are standardised. The examples are shuffled by a fixed seed, since files
+        are often sorted by label, and a script may take the first rows.
+        """
         columns = self._columns()
-        return None if self.data is None else _read(self.data, columns, download=self.download)
+        return None if self.data is None else _shuffled(_read(self.data, columns, download=self.download))
 
     def _columns(self) -> dict[str, str]:
         """The options that name columns of a table, if they are given."""
@@ -120,8 +124,8 @@ class DataOptions(Options):
         for name in columns:
             if self.data is None or name not in reading.reader_options(self.data):
                 raise ValueError(
-                    f"--{name}: this option names a column of a table, but --data is not a table. Give a table as "
-                    f"--data, or leave --{name} out."
+                    f"--{name}: this option names a column of a table, but --data is not the file of a table. Give "
+                    f"such a file as --data, or leave --{name} out."
                 )
         return columns
 
@@ -179,7 +183,7 @@ class PartyOptions(DataOptions):
     """
 
     parties: tuple[str, ...] = ()
-    """The columns of each party of `data`, as in bank=age,income shop. The second has the rest, and the labels."""
+    """Each party's columns, as in bank=age,income shop. A bare name gets the rest; the second holds the labels."""
 
     def two_parties(
         self, model: str, *, embedding: int
@@ -194,12 +198,12 @@ class PartyOptions(DataOptions):
           `(train, test, networks)`. The examples have labels "y" [E] and a leaf [E, features] for each party. The
           networks are by the names of the parties, of which the second holds the labels.
         """
-        columns = self._columns()
         if self.client is not None:
             raise ValueError(
                 "--client: this experiment splits a table among parties by columns, not among clients by rows. Leave "
                 "--client out, and name the columns of each party with --parties."
             )
+        columns = self._columns()
         if self.data is not None:
             train, test = self._by_party(self.data, columns)
         elif self.parties:
@@ -218,7 +222,7 @@ class PartyOptions(DataOptions):
     def _by_party(self, source: str, columns: dict[str, str]) -> list[dict[str, Any]]:
         """The training and the test examples, each with a leaf for each party."""
         whole = reading.read(source, None, columns | {"download": self.download})
-        dataset = _for_classification(source, whole)
+        dataset = _shuffled(_for_classification(source, whole))
         features = parties.features_of(list(self.parties), whole, dataset.train["x"].shape[1:])
         if len(features) != 2 or dataset.num_classes != 2:
             raise ValueError(
@@ -255,6 +259,16 @@ def _for_classification(source: str, whole: Data) -> ClassificationData:
     if isinstance(whole.train, Population):
         clients = whole.train._replace(examples=jax.device_put(train))
     return ClassificationData(whole.name, train, test, num_classes, clients, whole.clients)
+
+
+def _shuffled(dataset: ClassificationData) -> ClassificationData:
+    """The pooled examples in a random order; the clients keep theirs."""
+
+    def shuffled(examples: dict[str, Any]) -> dict[str, Any]:
+        order = np.random.default_rng(0).permutation(len(examples["y"]))
+        return jax.tree.map(lambda leaf: leaf[order], examples)
+
+    return dataclasses.replace(dataset, train=shuffled(dataset.train), test=shuffled(dataset.test))
 
 
 def _check_classes(source: str, whole: Data) -> None:

@@ -49,7 +49,17 @@ def test_a_table_is_standardised_by_its_training_rows_and_keeps_its_clients(tabl
     income = np.concatenate([dataset.train["x"][:, 0], dataset.test["x"][:, 0]])
     np.testing.assert_allclose(np.diff(np.sort(income)), np.ptp(income) / 59, rtol=1e-3)  # one scale for both parts
     clients = options.population(dataset, num_clients=5, partition="iid")
-    assert len(clients.size) == 2 and np.array_equal(clients.examples["x"], dataset.train["x"])
+    assert len(clients.size) == 2
+    np.testing.assert_array_equal(*(np.sort(part["x"], axis=0) for part in (clients.examples, dataset.train)))
+
+
+def test_the_first_rows_of_a_table_that_is_sorted_by_label_have_both_classes(tmp_path):
+    (tmp_path / "sorted.csv").write_text("\n".join(["a,b,late", *(f"{i},{i % 7},{i >= 100}" for i in range(200))]))
+    options = experiment.PartyOptions(data=str(tmp_path / "sorted.csv"), label="late", parties=("one=a", "other"))
+    dataset = options.dataset("mnist")
+    for part in (dataset.train, dataset.test, *options.two_parties("mlp:3", embedding=2)[:2]):
+        assert set(part["y"][:10]) == {0, 1}
+    assert dataset.train["x"][dataset.train["y"] == 0, 0].max() < dataset.train["x"][dataset.train["y"] == 1, 0].min()
 
 
 def test_a_folder_of_images_has_pixels_up_to_one_and_is_dealt_to_clients(tmp_path):
