@@ -320,7 +320,7 @@ def _named(name: str) -> Iterator[None]:
         if (
             type(error) is ValueError
             and len(error.args) == 1
-            and str(error).startswith(("compare", "table", "comparison"))
+            and str(error).startswith(("compare", "table", "comparison", "lr_schedule"))
         ):
             error.args = (f"experiment {name}: {error}",)
         raise

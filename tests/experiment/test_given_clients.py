@@ -186,7 +186,7 @@ def test_the_value_255_in_masks_is_no_label_beside_values_that_count_up(mine):
 
 def test_rows_of_several_clients_get_a_warning():
     with pytest.warns(messages.DoubtfulData, match="lists 2 rows more than once"):
-        clients_of(partition=[[0, 1, 2], [1, 2, 3]])
+        clients_of(partition=[[0, 1, 2], [1, 2, 3], [2, 4]])
 
 
 def test_a_partition_is_refused_for_a_table_that_is_sorted_by_time(tmp_path):

@@ -133,6 +133,7 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         ("fedavg", {"privacy": "distributed:8", "uplink": "quantize:4"}, "finer grid"),
         ("fedavg", {"privacy": 8}, "needs a unit"),
         ("fedavg", {"privacy": "central:8,apart=2"}, "Give train_when"),
+        ("centralised", {"privacy": "example:8,apart=2"}, "invites no devices"),
         ("fedavg", {"tune": {"privacy": ["central:2", "central:8"]}}, "as `settings`"),
         ("dp_fedavg", {"grid": {"epsilon": [2.0, 8.0]}}, "epsilon.* as `settings`"),
         ("fedavg", {"privacy": "local:8", "aggregator": "fltrust"}, "trains on examples of the clients"),

@@ -159,6 +159,11 @@ def _check_options(cell: Cell) -> None:
             f"compare(privacy={str(budget)!r}): the DP mechanism is calibrated for its own {name}, so it cannot use "
             f"the one that you gave. Leave out the argument `{name}`."
         )
+    if budget.apart is not None and not cell.system.invites and cell.declared.clients == "pooled":
+        raise ValueError(
+            "compare(privacy=...): `apart` limits how often a device is invited, but a centralised method invites no "
+            "devices. Give that method a budget without `apart`."
+        )
     if budget.apart is not None and not cell.system.invites:
         fix = "Give train_when too" if cell.system.available is None else "Give a cohort below the number of clients"
         raise ValueError(

@@ -65,7 +65,7 @@ def _checked(name: str, value: Any, *, is_number: bool) -> Any:
     if name == "server" and isinstance(value, int | float):
         raise ValueError(
             f"compare(server={value}): it must be an optimizer, not a number. Give a name such as adam, or "
-            f"server_rate={value} if you mean the server's learning rate."
+            f"server_rate={value:g} if you mean the server's learning rate."
         )
     if name in _OBJECTS and isinstance(value, str | int | float) and not is_name:
         raise ValueError(

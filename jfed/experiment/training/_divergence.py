@@ -77,14 +77,14 @@ class Divergence:
             )
             fix = (
                 "Standardise the inputs, lower the learning rate, or widen the range, as in "
-                "summed_as=privacy.secure_sum(largest=100.0)"
+                "summed_as=privacy.secure_aggregation(fewest=N, largest=100.0) in place of secure_sum=N"
             )
             messages.warn(messages.DoubtfulTraining, what, fix)
         self._has_decrypted |= not row.get("too_few") or bool(row.get("reports"))
         if is_last and not self._has_decrypted:
             what = (
-                "record: the secure sum has discarded the rounds of this run, since too few updates arrived in each, "
-                "so the model has not trained"
+                "record: the secure sum has discarded the rounds since this run started or resumed, because too few "
+                "updates arrived in each, so they have not changed the model"
             )
             messages.warn(
                 messages.DoubtfulTraining,

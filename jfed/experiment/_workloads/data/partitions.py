@@ -65,7 +65,7 @@ def applied(whole: Data, partition: Any) -> Data:
     if graph is not None:
         owner = _index_lists.owners(where, list(lists.values()), length(examples))
         return whole._replace(train=dataclasses.replace(graph, owner=owner, clients=list(lists)))
-    if repeated := len(rows) - len(np.unique(rows)):
+    if repeated := int(np.sum(np.unique(rows, return_counts=True)[1] > 1)):
         messages.warn(
             messages.DoubtfulData,
             f"{where}: the partition lists {repeated:,} rows more than once, so one client may train on another's test "
