@@ -124,10 +124,15 @@ def _cells_of(rows: Any, rules: Rules, id: str | None, form: dict[str, Any]) -> 
     rows = rows if id is None else frames.in_pandas(rows, rules.label)
     if tables.are_several(rows):
         files = _site_files.splits_of(rows)
-        if id is None or files.keys() != {"train"} or not isinstance(files["train"], dict):
+        if files.keys() != {"train"} or not isinstance(files["train"], dict):
             raise ValueError(
-                f"predict({rows}): these are several tables that cannot be joined into one. Give a single table, or "
-                "give a folder with one table for each party together with --id, the column that joins them."
+                f"predict({rows}): these tables are named as training, validation or test data. Give only the table "
+                "to predict, or a folder with one such table for each party."
+            )
+        if id is None:
+            raise ValueError(
+                f"predict({rows}): there are several tables. If each belongs to one party, add --id with the column "
+                "that joins them; otherwise give a single table."
             )
         form = form | {"words": words, "missing": rules.missing, "only": [*rules.columns]}
         rows, form = _parties.joined(files["train"], id=id, label=rules.label, **form).frame, {}

@@ -552,10 +552,12 @@ def _function(kind: str, name: str) -> Callable:
 def _with_names(given: Any, unnamed: list, names: list[str], named: Values) -> Values:
     if len(unnamed) > len(names):
         if names:
-            fault = f"has {len(unnamed)} values without a name, but takes only {', '.join(names)} that way"
+            fault = f"has {len(unnamed)} values without a name, but accepts at most {len(names)} ({', '.join(names)})"
         else:
-            fault = "has a value without a name, but takes values only by name"
-        raise ValueError(f"compare: {given!r} {fault}. Write each value as name=value, or leave it out.")
+            fault = "has a value without a name, but accepts no such value"
+        raise ValueError(
+            f"compare: {given!r} {fault}. Remove the extra value; if it is meant for an option, write it as name=value."
+        )
     if twice := named.keys() & names[: len(unnamed)]:
         raise ValueError(f"compare: {given!r} has two values for {min(twice)}. {_ONE_VALUE}")
     return dict(zip(names, unnamed, strict=False)) | named

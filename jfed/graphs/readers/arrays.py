@@ -290,7 +290,8 @@ def _check_graphs(where: Any, graph_of: np.ndarray, edges: np.ndarray, graphs: i
         fix = (
             "Remove this edge, or number the nodes consecutively across all graphs instead of restarting in each graph"
         )
-        raise ValueError(f"{where}: the edge {edges[crosses.argmax()].tolist()} joins two graphs. {fix}.")
+        edge = edges[crosses.argmax()].tolist()
+        raise ValueError(f"{where}: the edge {edge}, with nodes counted from 0, joins two graphs. {fix}.")
 
 
 def _split(where: Any, split: dict[str, Any], examples: int) -> dict[str, np.ndarray]:

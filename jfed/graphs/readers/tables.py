@@ -60,8 +60,8 @@ def read_tables(
     """
     if unknown := sorted(options.keys() - {*_OPTIONS}):
         raise ValueError(
-            f"read_tables: there is no option {unknown[0]}= for the tables of a graph. Remove it, or use one of the "
-            f"options {', '.join(_OPTIONS)}."
+            f"read_tables: there is no option {unknown[0]}= for the tables of a graph. The options are label, node, "
+            f"ends, client, part, task, {', '.join(_OPTIONS)}."
         )
     if task not in (None, "classification", "regression"):
         raise ValueError(f"read_tables(task={task!r}): it must be 'classification' or 'regression'.")
