@@ -132,7 +132,7 @@ def test_letters_are_drawn_in_a_font_that_has_them_or_named_in_a_warning(tmp_pat
     monkeypatch.setattr(font_manager, "findSystemFonts", list)
     with pytest.warns(UserWarning) as told:
         draw("精度")
-    assert [str(warning.message).partition(". ")[0] for warning in told] == ["plot: no installed font has '度精'"]
+    assert [str(warning.message).partition(", ")[0] for warning in told] == ["plot: no installed font has '度精'"]
 
 
 def test_a_name_that_the_terminal_cannot_show_does_not_end_a_run(monkeypatch):

@@ -289,7 +289,7 @@ def test_in_half_precision_only_half_precision_is_multiplied_and_sums_are_single
 def test_a_network_names_what_the_axis_does_not_divide():
     with pytest.raises(ValueError, match=r"mlp: the 6 outputs of its layer 'layer_0' .* 4 devices .* 'tensor'"):
         networks.mlp(H, 6, 3).check({"tensor": 4})
-    with pytest.raises(ValueError, match=r"cnn\(inputs_of_out=6\): .* has 4 devices"):
+    with pytest.raises(ValueError, match=r"cnn: the 6 inputs of its layer 'out' .* 4 devices"):
         networks.cnn((4, 4, 1), (4,), 6, 3).check({"tensor": 4, "data": 2})
 
 

@@ -205,7 +205,7 @@ def test_a_new_product_is_understood_by_every_analysis_after_one_row(transposed_
     spelling = SPELLINGS["plain"]._replace(layers=layers)
     for analysis in (analyses.frozen_weights, analyses.dp_sgd):
         assert analysis(DESIGNS["mlp"], spelling) != analyses.ANALYSES[analysis]["mlp"]
-    with pytest.raises(ValueError, match="no matrix"):
+    with pytest.raises(ValueError, match="no weight matrix"):
         analyses.tensor_splits(DESIGNS["mlp"], spelling)
 
     row = operations.Row(Kind.MATRIX_PRODUCT, axes.by_letters("bi oi bo"), transposed_product.impl)
@@ -221,7 +221,7 @@ def test_an_unknown_operation_depends_on_all_operands_and_may_hide_the_head():
         return list(filter(_head.head_of(models.from_pair(lambda key: params, apply), np.ones((2, 3))), params))
 
     assert head_of(lambda p, x: fused.bind(x, p["up"], p["down"]) @ p["first"]) == ["first"]
-    with pytest.raises(ValueError, match="lies in the operation two_layers.*is_local"):
+    with pytest.raises(ValueError, match="is inside the operation two_layers.*is_local"):
         head_of(lambda p, x: fused.bind(x @ p["first"], p["up"], p["down"]))
     program = jax.make_jaxpr(fused.bind)(np.ones((2, 3)), params["up"], params["down"])
     assert _dependence.dependent(program.jaxpr, [False, True, False], {}) == [True]

@@ -191,7 +191,7 @@ def test_asynchronous_methods_read_the_same_fleet():
     np.testing.assert_allclose(takes(KEY, cohort), 4 + problem.SIZES[IDS])
     for name, message in (
         ("seconds", "has a clock of its own"),
-        ("late", "metric 'late', which clocked adds"),
+        ("late", "metric 'late', and clocked adds"),
         ("paid", "Put incentives.paying around clocked"),
     ):
         method = METHOD._replace(round=lambda *given, name=name: (given[0], noted(*given)[1] | {name: 1.0}))
