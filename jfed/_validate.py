@@ -183,7 +183,7 @@ def new_metrics(where: str, metrics: Mapping[str, Any], *names: str) -> None:
     if taken := [name for name in names if name in metrics]:
         raise ValueError(
             f"{where}(algorithm): the method already has a metric {taken[0]!r}, and {where} adds one with the same "
-            "name. Rename the method's metric."
+            "name. Rename the method's metric, or, if another wrapper adds it, keep only one of the two wrappers."
         )
 
 

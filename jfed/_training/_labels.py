@@ -40,10 +40,10 @@ def read(where: str, y: Any, num_classes: int) -> tuple[Any, Any, Any]:
     [   2    3 -100] [False False  True] [False  True False]
     """
     if not jnp.issubdtype(y.dtype, jnp.integer):
+        regression = " For regression, use squared_error." if where in ("cross_entropy", "metrics") else ""
         raise ValueError(
             f"{where}(y of dtype {y.dtype}): labels must be integers in [0, {num_classes}). Convert whole numbers "
-            "with y.astype('int32'), and class names with np.unique(y, return_inverse=True)[1]. For regression, use "
-            "squared_error."
+            f"with y.astype('int32'), and class names with np.unique(y, return_inverse=True)[1].{regression}"
         )
     if num_classes == 1:
         raise ValueError(
@@ -93,8 +93,8 @@ def warn_of_negative_tokens(tokens: Any) -> None:
     if are_tokens and np.any((np.asarray(x) < 0) & (np.asarray(y) >= 0)):
         messages.warn(
             messages.DoubtfulData,
-            "The inputs contain a token of -1 at a labelled position. The model reads it as the last token of the "
-            "vocabulary, which changes all later logits",
+            "The inputs contain a token of -1 or below at a labelled position. The model reads it as another token, "
+            "counted from the end of the vocabulary, which changes all later logits",
             "Give unknown characters their own token id, and pad inputs with 0 and labels with -1",
         )
 
@@ -157,7 +157,8 @@ def refuse(what: str, y: Any, wrong: Any, num_classes: int, rows: Any = None, *,
         return
     place = tuple(np.argwhere(wrong)[0])
     aside = " (-1 aside, which marks padding)" if y.ndim >= 2 else ""
-    problem = f"is outside [0, {num_classes}){aside}; either raise the number of classes, or"
+    more_classes = "" if y[place] < 0 else " either raise the number of classes, or"
+    problem = f"is outside [0, {num_classes}){aside};{more_classes}"
     if is_binary:
         problem = "is neither 0 nor 1, and only binary labels are supported here. Keep two classes, and"
     raise ValueError(
@@ -202,8 +203,8 @@ def ids(where: str, values: Iterable[Hashable], rows: Sequence[int] | None = Non
     for i, one in enumerate(values):
         if is_gap(one):
             raise ValueError(
-                f"{where}: row {i if rows is None else rows[i]} has no id (its value is {one!r}). Fill in the id, or "
-                "remove the row."
+                f"{where}: row {i if rows is None else rows[i]} has no id (its value is {one!r}; rows count from 0). "
+                "Fill in the id, or remove the row."
             )
     return [spelt(one) for one in values]
 

@@ -68,8 +68,8 @@ def compressed_downlink(
         model = algorithm.init(params)
         if not isinstance(model, FederatedState):
             raise ValueError(
-                "compressed_downlink(algorithm): it supports only methods built on algorithms.federated, whose state "
-                f"is a FederatedState, but this method's state is a {type(model).__name__}. Leave the downlink out."
+                f"compressed_downlink(algorithm): this method has its own type of state, {type(model).__name__}, but a "
+                "compressed downlink needs the FederatedState that methods such as fedavg have. Leave the downlink out."
             )
         _needs.warn_of_downlink(declaration)
         sender = follow.init(model.params)._replace(known=jax.tree.map(jnp.copy, model.params))

@@ -230,7 +230,7 @@ def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation |
         raise ValueError(
             f"{prefix}: the secure sum needs at least {protection.fewest} updates, but each server step uses only "
             f"{buffer}, so all updates would be discarded. Use fedbuff with buffer={protection.fewest} and a "
-            "concurrency above that, or give it secure_sum=none."
+            "concurrency above that, or turn the secure sum off with secure_sum=none."
         )
     return summed_as
 

@@ -299,8 +299,8 @@ def check_compressed(where: str, compressed: tuple[str, ...] | None, message: Tr
     entries = list(message) if isinstance(message, dict) else []
     if missing := [name for name in compressed or () if name not in entries]:
         raise ValueError(
-            f"{where}(compressed={list(compressed or ())}): the message has no entry {missing[0]!r}. Make `up` return "
-            "a dict, and list only keys of that dict in `compressed`."
+            f"{where}(compressed={list(compressed or ())}): the message has no entry {missing[0]!r}. Make clients "
+            "send a dict, and list only keys of that dict in `compressed`."
         )
 
 

@@ -128,8 +128,8 @@ class Client:
         """
         if self._path_length is None:
             raise ValueError(
-                f"{self._setting.where}: client.path_length is not available here. Pass path_length=True to `build`, "
-                "and read client.path_length only in `up`."
+                f"{self._setting.where}: client.path_length is not available here. Pass path_length=True to `build` "
+                "or server.train_clients, and read client.path_length only in `up`."
             )
         return self._path_length
 

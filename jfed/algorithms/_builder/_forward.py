@@ -42,8 +42,8 @@ class Setting:
         """The model, which a function of the method has asked for."""
         if self.model is None:
             raise ValueError(
-                f"{self.where}(model=None): no model was given, but batch.features and batch.logits need one. Pass the "
-                "model, as in build(work, model, ...)."
+                f"{self.where}(model=None): no model was given, but batch.features and batch.logits need one, as do "
+                "torch_loss, batch.call and batch.layers. Pass it as model=, as in build(work, model=model)."
             )
         return self.model
 

@@ -57,7 +57,8 @@ class Encoded(Combination):
         if self.protection.fewest and side.uplink is None and (own := compress.nodes(message)):
             raise ValueError(
                 f"secure_aggregation(...): this method compresses its messages itself, by {own[0].decoder.name}, so "
-                "they cannot be added up under masks. Use fedavg, and pass the compressor as its uplink."
+                "they cannot be added up under masks. Use fedavg with an uplink that can be added up, such as quantize "
+                "or random_k."
             )
         return _summing.summand(self.protection, message, lambda one: side.decoded(one, shared), shared.params)
 
@@ -183,8 +184,8 @@ class Encoded(Combination):
                 messages.SlowOrLarge,
                 "federated(uplink=..., summed_as=...): this summation makes clients send 32 bits for each value, so "
                 "the uplink saves no bytes",
-                "Use privacy.secure_aggregation() as summed_as, or secure_sum=N in compare, which sums compressed "
-                "messages",
+                "Use privacy.secure_aggregation() as summed_as, or secure_sum=N in compare, which keeps the messages "
+                "of quantize and random_k compressed",
             )
         return codes
 

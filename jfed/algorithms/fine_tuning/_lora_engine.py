@@ -172,9 +172,11 @@ def by_rule(
     def init_fn(params: Tree) -> FederatedState:
         pairs, largest = layout.pairs(params), 1 if ranks is None else np.max(ranks)
         if not pairs or min(len(pair["b"]) for pair in pairs) < largest:
+            smallest = min((len(pair["b"]) for pair in pairs), default=0)
+            found = f"LoRA matrices of only rank {smallest}" if pairs else "no LoRA matrices"
             raise ValueError(
-                f"{where}(ranks up to {largest}): the parameters contain no LoRA matrices of rank {largest} or more. "
-                f"Use the model and parameters from models.lora(model, params, rank={largest})."
+                f"{where}(ranks up to {largest}): the model has {found}. Use the model and parameters from "
+                f"models.lora(model, params, rank={largest})."
             )
         if rule.adds and any("added" not in pair for pair in pairs):
             params = layout.map(lambda pair: {"added": jnp.zeros_like(product(pair["a"], pair["b"]))} | pair, params)
