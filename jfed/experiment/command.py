@@ -273,9 +273,10 @@ def _of_one_round(where: str, flags: Sequence[Any]) -> Values:
     values = _repeat.arguments({"methods": ["fedavg"]} | given)
     methods, settings = values.pop("methods"), values.pop("settings")
     if several := [*settings, *["methods"] * (len(methods) > 1)]:
+        option = "data" if several[0] == "train" else several[0].replace("_", "-")
         raise ValueError(
-            f"{where}(--{several[0].replace('_', '-')}): this command measures one round of a single configuration, "
-            "but the option has several values. Give one value."
+            f"{where}(--{option}): this command measures one round of a single configuration, but the option has "
+            "several values. Give one value."
         )
     if "rounds" not in given:
         del values["rounds"]

@@ -217,7 +217,8 @@ def _loaded(folder: Path, blueprint: Blueprint, model: Any, client: int | None, 
         cure = (
             "this run saved no global model, so give client=0 or another client's number to load that client's model"
             if client is None
-            else "this run saved no model of this client. Give another `client`, or None for the global model"
+            else "this run saved no model of this client. Give client=None for the global model or, if the method has "
+            "personal models, the number of one of its clients, counted from 0"
         )
         raise ValueError(f"{where}: {cure}.")
     like = jax.eval_shape(built.init, jax.random.key(0))

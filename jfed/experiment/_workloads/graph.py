@@ -188,7 +188,8 @@ def _of_nodes(graph: graphs.Graph, options: Values, rules: OnGraph) -> Split:
             messages.DoubtfulComparison,
             f"compare: {without} of {len(train.size)} clients have no training node, so they never train, and their "
             "personal models are tested untrained",
-            "Lower num_clients, or leave more nodes for training, as with test=0.2 and validation=0.2",
+            f"{'Leave' if number is None else 'Lower num_clients, or leave'} more nodes for training, as with test=0.2 "
+            "and validation=0.2",
         )
     parts = {"train": train, "test": test} | ({} if validation is None else {"validation": validation})
     facts = {"partition": f"{name}, the same for all seeds, and cuts {cut.edges:,} edges", "split": split}

@@ -93,7 +93,10 @@ def check_logits(request: Request, model: Any, train: Tree, task: Task) -> None:
     shape = output_shape(model, examples["x"]) if largest and "x" in examples else None
     for name, label in largest.items():
         if shape and label >= shape[-1]:
-            found = f"compare({name}): this set has class {label}, but the model has only {shape[-1]} logits"
+            found = (
+                f"compare({name}): this set has class {label}, but the model has only {shape[-1]} logits, for the "
+                f"classes 0 to {shape[-1] - 1}"
+            )
             give = "Build a model with" if isinstance(request.options["model"], str | None) else "Give the model"
             fix = f"{give} {label + 1} outputs, or remove the examples of such classes"
             if name == "test" and _decides(name, request.values):

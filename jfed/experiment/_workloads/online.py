@@ -295,7 +295,7 @@ def _warn_of_other_scale(online: Online) -> None:
             f"compare(online=...): the feature {features[place] if features else place!r} later reaches "
             f"{farthest.max():,.0f} standard deviations of the first periods, by which it is scaled, so training may "
             "fail",
-            "Give a higher `history` or public_data=FILE, or leave that column out",
+            "Give a higher `history`, give typical examples as `public_data`, or leave that column out",
         )
 
 

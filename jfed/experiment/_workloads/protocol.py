@@ -69,7 +69,8 @@ def offer(protocol: Protocol | None, values: Values, data_set: str) -> Offer | N
     if protocol is None:
         return None
     if kind != (protocol.graph.examples if protocol.graph else ""):
-        what = f"the {protocol.graph.examples} of a graph" if protocol.graph else "data without edges"
+        of_graphs = {"nodes": "the nodes of a graph", "graphs": "data sets of whole graphs"}
+        what = of_graphs[protocol.graph.examples] if protocol.graph else "data without edges"
         raise ValueError(
             f"compare(protocol={protocol.name!r}): this protocol applies only to {what}, so it does not fit your data. "
             "Leave out protocol."

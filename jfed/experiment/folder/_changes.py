@@ -70,7 +70,8 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
             messages.RunChanged,
             f"compare: something has changed since the stored runs of {cell.label} were trained ({', '.join(doubts)}), "
             "so old and new results may differ",
-            f"To continue these runs, give --accept-changes or accept_changes=True. To train the method anew, {ANEW}",
+            "To continue these runs without this warning, give --accept-changes or accept_changes=True. To train the "
+            f"method anew, {ANEW}",
         )
     return changes + doubts if accept else []
 

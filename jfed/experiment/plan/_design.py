@@ -41,6 +41,8 @@ class Design(NamedTuple):
         by_setting = own.pop("settings", {})
         if odd := by_setting.keys() - self.settings.keys():
             cure = f"the comparison has no setting with this label, so name one of the settings {list(self.settings)}"
+            if list(self.settings) == [""]:
+                cure = "the comparison has no settings. Define this one in compare's own `settings`, or remove it here"
             raise ValueError(f"compare({label}'s settings[{min(odd)!r}]): {cure}.")
         in_setting = by_setting.get(setting, {})
         return None if in_setting is None else (own, in_setting)

@@ -106,10 +106,12 @@ def check(cell: "Cell") -> None:
             f"compare(batches=...): the batches index each client's examples, but this comparison {fault}."
         )
     if not has_cohorts and ("sampler" in cell.given or cell.values["cohort"] not in (None, len(sizes))):
+        fix = "Give cohorts too, with the clients of each round, or give cohort=None to train all clients"
+        if "sampler" in cell.given:
+            fix = "Leave out `sampler`, and list the clients of each round as `cohorts`"
         raise ValueError(
             "compare(batches=...): the batches belong to particular clients, but this comparison samples its own "
-            "clients in each round. Give cohorts too, with the clients of each round, or give cohort=None to train all "
-            "clients."
+            f"clients in each round. {fix}."
         )
     for round in range(cell.rounds):
         for client in cell.values["cohorts"][round] if has_cohorts else range(len(sizes)):
@@ -126,7 +128,7 @@ def _check_cohorts(cohorts: np.ndarray, rounds: int, num_clients: int) -> None:
     if cohorts.max() >= num_clients:
         raise ValueError(
             f"compare(cohorts=...): it names client {cohorts.max()}, but there are only {num_clients} clients. Number "
-            f"the clients from 0 to {num_clients - 1}."
+            f"the clients from 0 to {num_clients - 1}, or give the num_clients of the run that the cohorts come from."
         )
 
 
@@ -134,10 +136,12 @@ def _check_batches(table: np.ndarray, round: int, client: int, size: int, steps:
     own = table[round, client] if round < len(table) and client < table.shape[1] else np.full((1, 1), -1)
     where, count = f"compare(batches=...): in round {round + 1}, client {client}", int(np.sum(own[:, 0] >= 0))
     if count != steps:
+        fix = "Give the batch_size, epochs or local_steps, and drop_last of the run that the batches come from"
+        if round >= len(table):
+            fix = f"Give rounds={len(table)}, since `batches` ends after that round"
         raise ValueError(
             f"{where} has {count} batches, and takes {steps} steps on its {size} examples, but each step needs exactly "
-            "one batch. Give the batch_size, epochs or local_steps, and drop_last of the run that the batches come "
-            "from."
+            f"one batch. {fix}."
         )
     if own.max() >= max(size, 1):
         raise ValueError(

@@ -92,8 +92,8 @@ def for_recipe(label: str, declared: declare.Method, resolved: Mapping[str, Reso
     if of_work and not _recipe.makes_work({name: one.value for name, one in resolved.items()}):
         raise ValueError(
             f"compare({min(of_work)}=...): {label} has its own work (local training), which does not accept this "
-            f"option. Give the option to single methods only, as in fedavg:{min(of_work)}=..., or build it into that "
-            "`work`."
+            "option. Build it into that `work`, or give it only to methods that use the default work, as in "
+            f"fedavg:{min(of_work)}=VALUE."
         )
     if "local_steps" in taken:
         _check_local_steps(label, declared, has_epochs=resolved["epochs"].source == "given")

@@ -200,11 +200,11 @@ def _folder_of(path: Path) -> Path:
     if not path.exists():
         beside = ", ".join(str(plan.folder) for plan in _folder.read_index(path.parent)[0][:5])
         cure = (
-            f"Give one of {beside}"
+            f"Give the folder of one method, such as {beside}"
             if beside
             else "Give the folder of a method inside the `out` folder of an earlier comparison"
         )
-        raise ValueError(f"compare(start_from={path}): there is no such folder. {cure}.")
+        raise ValueError(f"compare(start_from={path}): there is no such folder or file. {cure}.")
     if path.is_file():
         return path.parent
     plans = _folder.read_index(path)[0]
@@ -212,7 +212,7 @@ def _folder_of(path: Path) -> Path:
         folders = ", ".join(str(plan.folder) for plan in plans[:5])
         raise ValueError(
             f"compare(start_from={path}): this comparison has several methods or settings, so it is unclear which "
-            f"model to start from. Give one of {folders}."
+            f"model to start from. Give the folder of one method, such as {folders}."
         )
     return plans[0].folder if plans else path
 

@@ -79,8 +79,9 @@ def read(
         )
     if "label" not in own:
         raise ValueError(
-            f"compare({source}): a table needs the column to predict, so name it with --label COLUMN. If the file "
-            "contains texts, give --text COLUMN for next-word prediction, or --tokenizer for a language model."
+            f"compare({source if is_file else 'train'}): a table needs the column to predict, so name it with --label "
+            "COLUMN (label=COLUMN in Python). If the data are texts, give --text COLUMN for next-word prediction, or "
+            "--tokenizer NAME for a language model."
         )
     source, test = _splits(source, test)
     if isinstance(source, dict) and "client" in own:

@@ -66,7 +66,7 @@ def length_in(options: Values) -> Length | None:
     if found is None or (found[2] and found[2] not in _UNITS) or not 0 < float(found[1] or bool(found[2])) < np.inf:
         raise ValueError(
             f"compare(online={_validate.shown(value)}): `online` must be the length of a period. Give a duration in s, "
-            "min, h, d or w, such as 6h, or a positive number."
+            "min, h, d or w, such as 6h, a positive number, or True for one period per time step."
         )
     return Length(float(found[1] or 1), _UNITS.get(found[2], ""))
 
@@ -83,9 +83,10 @@ def check_times(length: Length, times: "Times", column: str) -> None:
             f"compare(online=...): the column {column!r} has no dates from which to count {length.unit}s. {fix}."
         )
     if length.amount is not None and not length.unit and times.kind != "numbers":
+        dates = "" if times.kind == "dates" else " after writing the dates as in 2024-12-31"
         raise ValueError(
             f"compare(online={length.amount:g}): this period has no unit, but the column {column!r} has dates. Give a "
-            "duration such as 1d, or online=True for a period for each date."
+            f"duration such as 1d{dates}, or online=True for a period for each date."
         )
 
 
@@ -165,7 +166,8 @@ def _checked_history(given: Any, periods: np.ndarray) -> int:
     if 10 * (with_rows := len(np.unique(periods))) < count:
         messages.warn(
             messages.DoubtfulData,
-            f"compare(online=...): only {with_rows:,} of the {count:,} periods have rows, and each takes a round",
+            f"compare(online=...): only {with_rows:,} of the {count:,} periods have rows, but each empty period takes "
+            "a round too",
             "Give longer periods, or remove rows with wrong times",
         )
     return int(history)

@@ -167,8 +167,8 @@ def _changed(key: jax.Array, changes: Sequence, part: Tree, ids: Sequence[int] |
 def _some(rows: Rows, chosen: np.ndarray, name: str) -> Tree:
     if not chosen.any():
         raise ValueError(
-            f"compare: there is no test example for {name}. Give a test set that includes such examples, or hold out a "
-            "larger share, as in test=0.3."
+            f"compare: the test set or the validation set has no example for {name}. Give sets that include such "
+            "examples, or hold out a larger share, as in test=0.3 or validation=0.3."
         )
     return rows.at(chosen).part()
 

@@ -174,10 +174,10 @@ def check_request(request: Request) -> None:
     """Refuses the options that would change the clients or the examples of a task."""
     asked = [name for name in names("scenario") if request.values.get(name) is not None]
     if asked or request.validates:
-        option = asked[0] if asked else "result"
+        option, fix = (asked[0], asked[0]) if asked else ("result", "`result` and `patience`")
         raise ValueError(
             f"compare({option}=...): this option would change or split the examples, but a language_task has fixed "
-            f"training and test examples. Leave out {option}."
+            f"training and test examples. Leave out {fix}."
         )
 
 

@@ -329,7 +329,8 @@ def check_streamed(values: Values) -> None:
     if declared.before_test or declared.adapt or declared.gradients or declared.clients == "pooled":
         raise ValueError(f"compare(methods): {method} {_IN_MEMORY_ONLY} Leave out this method.")
     if asked := [name for name in (*names("privacy"), "epsilon", "attack") if values.get(name)]:
-        raise ValueError(f"compare({asked[0]}=...): this option {_IN_MEMORY_ONLY} Leave out {asked[0]}.")
+        its_method = f" and the method {method}, which sets it by default" * (asked[0] in declared.usual)
+        raise ValueError(f"compare({asked[0]}=...): this option {_IN_MEMORY_ONLY} Leave out {asked[0]}{its_method}.")
 
 
 def _windows_of_a_round(values: Values) -> int:
