@@ -89,8 +89,8 @@ def of(function: Callable, *, reads: Reads | None = None, order: Callable | None
         except ValueError as error:
             raise ValueError(
                 f"The metric {name} failed when called with the labels and the {given}: {str(error).rstrip('.')}. "
-                f"Choose its input with `reads` and pass the arguments that it needs, as in metrics.of({name}, "
-                "reads='probabilities', average='macro')."
+                f"Use metrics.of({name}, ...) to pass any arguments that it needs, such as average='macro', or to "
+                "choose its input with reads='classes', 'probabilities' or 'outputs'."
             ) from error
         if np.size(value) != 1:
             raise ValueError(

@@ -48,10 +48,12 @@ def dense_head(model: AnyModel, params: Tree) -> DenseHead:
     biases = [x for x in leaves.values() if x.ndim != 2]
     if len(kernels) != 1 or [x.shape for x in biases] not in ([], [kernels[0].shape[1:]]):
         shapes = _validate.shown({path: x.shape for path, x in leaves.items()})
+        fix = "Use a model whose head is a single dense layer, or name that layer with head= when you convert a module"
+        if isinstance(model, Part):
+            fix = "Use a model whose head is a single dense layer, and select that layer with trains=, not with at="
         raise ValueError(
-            "dense_head(model): the head must be one matrix [features, classes] and an optional bias, but it has the "
-            f"parameters {shapes}. End the model with a dense layer, and name that layer with head= when you build "
-            "the model."
+            "dense_head(model): the head must be one matrix [features, classes] and an optional bias, but its "
+            f"trainable parameters are {shapes}. {fix}."
         )
     return DenseHead(kernels[0], biases[0] if biases else None)
 

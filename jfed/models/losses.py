@@ -140,7 +140,8 @@ def squared_error(model: AnyModel) -> Callable:
         if prediction.shape != y.shape:
             raise ValueError(
                 f"squared_error(y of shape {y.shape}): y must have the same shape as the predictions, "
-                f"{prediction.shape}. To fix this, reshape y, for example with y[:, None] if the model has one output."
+                f"{prediction.shape}. Give the model one output per target, and reshape y to match, or use "
+                "cross_entropy if y contains class indices."
             )
         error = jnp.square(wide(prediction) - wide(y))
         return jnp.mean(error.reshape(error.shape[0], -1), axis=1)
@@ -254,8 +255,10 @@ def _score(where: str, logits: jax.Array | Logits, y: jax.Array) -> tuple[jax.Ar
         cure = (
             "use y.argmax(-1) for one-hot labels, or y[..., 0] for a single column of labels"
             if alike
-            else "give the label -100 to predictions that have no label"
+            else "make the model return one vector of logits per label, or pad y with -100 where it has no label"
         )
+        if alike and logits.shape[1:] in ((), (1,)):
+            cure = "give the model one output per class, or train its single output with binary_cross_entropy"
         if y.ndim > 1 and logits.shape[2:] == y.shape[1:]:
             cure = "put the classes last in the model's output, as models.from_torch(channels_last=True) does"
         raise ValueError(

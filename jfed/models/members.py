@@ -36,10 +36,12 @@ def one_of(*members: Model) -> Model:
     """
     if not members or not all(isinstance(member, Model) for member in members):
         kinds = ", ".join(type(member).__name__ for member in members)
-        raise ValueError(
-            f"one_of({kinds}): the arguments must be one or more Models. Convert a module first with models.from_nnx "
-            "or models.from_torch."
-        )
+        fix = "Convert a module first with models.from_nnx or models.from_torch"
+        if not members or type(members[0]) in (list, tuple):
+            fix = "Pass each model as its own argument, as in one_of(model_a, model_b)"
+        elif all(hasattr(member, "is_head") for member in members):
+            fix = "Pretrained transformers and PEFT modules are not supported here, so use other models"
+        raise ValueError(f"one_of({kinds}): the arguments must be one or more Models. {fix}.")
     if any(map(normalises_itself, members)):  # so nothing may scale the inputs of all members
         members = tuple(member if scales_bytes(member) else _scaling_bytes(member) for member in members)
 

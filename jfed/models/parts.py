@@ -355,7 +355,7 @@ def only(model: Model | Pretrained, params: Tree, trains: Selection) -> Part:
     if not part.trains:
         raise ValueError(
             "only(trains): `trains` selects no parameter, so nothing would be trained. Name the parameters to train, "
-            "such as trains='bias' or trains='head'."
+            "such as trains='bias'."
         )
     return part
 
@@ -386,7 +386,8 @@ def together(**parts: Part) -> Part:
     trains = [path for part in parts.values() for path in part.trains]
     if twice := [path for path in trains if trains.count(path) > 1]:
         raise ValueError(
-            f"together(...): two of the PEFT modules both train {twice[0]}. Build one of the two with trains=()."
+            f"together(...): two of the PEFT modules both train {twice[0]}. Leave it out of `trains` in one of them "
+            "(a new head is trained by default, unless you pass trains=())."
         )
 
     def init(key: jax.Array) -> Tree:
@@ -424,6 +425,8 @@ def frozen_paths() -> dict[int, str]:
 
 def _published_model(where: str, model: Any, fix: str) -> Pretrained:
     if not isinstance(model, Pretrained):
+        if isinstance(model, Part):
+            fix = "Pass the base model instead of this PEFT module, and combine the modules with models.together"
         raise ValueError(
             f"{where}(model={type(model).__name__}): {where} works only on a pretrained transformer. {fix}."
         )
@@ -494,10 +497,12 @@ def _selected(where: str, argument: str, arrays: Arrays, selection: Selection) -
         return [path for path in arrays if selection(path)]
     found = {name: [path for path in arrays if f"/{name}/" in f"/{path}/"] for name in _validate.listed(selection)}
     if unknown := [name for name, paths in found.items() if not paths]:
-        names = ", ".join(sorted({name for path in arrays for name in path.split("/")}))
+        known = {name for path in arrays for name in path.split("/")}
+        names = ", ".join(sorted(known, key=lambda name: (name[-1:].isdigit(), name)))  # numbered layers last
+        names = names if len(names) <= 400 else f"{names[:400].rpartition(', ')[0]} and others"
         what = "matrix that LoRA can adapt" if argument == "at" else "parameter"
         raise ValueError(
-            f"{where}({argument}={unknown[0]!r}): no {what} has this name in its path. Choose among {names:.400}."
+            f"{where}({argument}={unknown[0]!r}): no {what} has this name in its path. Choose among {names}."
         )
     return [path for path in arrays if any(path in paths for paths in found.values())]
 

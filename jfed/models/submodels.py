@@ -116,10 +116,10 @@ def layers_of(where: str, model: Any) -> Layers:
     _validate.parts(where, model=model)
     layers = _marks.of(model.apply).units
     if layers is None:
-        raise ValueError(
-            f"{where} cuts sub-models, so it needs to know the model's hidden units. Declare them with "
-            "models.with_units(model, layers, sample)."
-        )
+        fix = "Declare them with models.with_units(model, layers, sample)"
+        if not isinstance(model, Model):
+            fix = "They can be declared only for a models.Model, so use one, such as two_nn"
+        raise ValueError(f"{where} cuts sub-models, so it needs to know the model's hidden units. {fix}.")
     if isinstance(layers, str):
         raise ValueError(f"{where}(model): {layers}")
     if not names_of(layers):

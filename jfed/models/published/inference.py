@@ -186,8 +186,8 @@ def complete(
     prompts = [tokenizer.prompt(text, tools) if answer else tokenizer.prefix(text) for text in texts]
     if not all(prompts):
         raise ValueError(
-            f"complete(texts): text {prompts.index([])} is empty, so there is nothing to continue. Remove that text, "
-            "or give it at least one token."
+            f"complete(texts): text {prompts.index([])} is empty (counting from 0), so there is nothing to continue. "
+            "Remove that text, or give it at least one token."
         )
     room = _room(base, whole(params)) - max(map(len, prompts)) + 1
     options = (
@@ -243,8 +243,8 @@ def _listed(where: str, tokenizer: Tokenizer, texts: Any) -> list[Any]:
     for number, text in enumerate(texts):
         if not isinstance(text, str | list | tuple | np.ndarray | Mapping):
             raise ValueError(
-                f"{where}(texts): text {number} is {_validate.shown(text)}, not a string. Replace it with a string, "
-                "or remove it from the list."
+                f"{where}(texts): text {number} is {_validate.shown(text)}, not a string. Replace texts[{number}] "
+                "with a string, or remove it from the list."
             )
     return texts
 

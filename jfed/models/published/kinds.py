@@ -217,14 +217,17 @@ def architecture_of(where: str, config: Config) -> Architecture:
     """Reads config.json, and raises a `ValueError` for a model that `forward` would compute wrongly."""
     kind = config.get("model_type")
     if not isinstance(kind, str) or kind not in KINDS:
+        types = [*KINDS, "resnet"] if where.startswith("pretrained") else KINDS
         raise ValueError(
-            f"{where}: its model_type is {kind!r}, which jfed does not support. Use a model of one of these types: "
-            f"{', '.join(KINDS)}, resnet."
+            f"{where}: its model_type is {kind!r}, which jfed does not support{' here' * (kind == 'resnet')}. Use a "
+            f"model of one of these types: {', '.join(types)}."
         )
     if config.get("quantization_config"):
+        fix = "Load the unquantised model instead, and pass bits=4 to quantise it"
+        if where.startswith("from_config"):
+            fix = "Remove that entry from the config"
         raise ValueError(
-            f"{where}: this model is already quantised, and jfed does not support its quantization_config. Load the "
-            "unquantised model instead, and pass bits=4 to quantise it."
+            f"{where}: this model is already quantised, and jfed does not support its quantization_config. {fix}."
         )
     try:
         found = _settings.checked(KINDS[kind].architecture, config)
@@ -237,8 +240,8 @@ def architecture_of(where: str, config: Config) -> Architecture:
         ) from None
     except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise ValueError(
-            f"{where}: config.json lacks a setting or has a wrong one ({error}). Correct the file, or download it "
-            "again."
+            f"{where}: the model's config lacks a setting or has a wrong one ({error}). Correct that setting, or "
+            "download the model's config.json again."
         ) from None
     return found._replace(pad=_hub.pad_token(config))
 

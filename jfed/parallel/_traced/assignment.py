@@ -90,15 +90,17 @@ def _named_cuts(
     for layer in layers:
         cut = chain.start_of(_weights_of(layer, names, places))
         if cut is None:
-            raise ValueError(
-                f"on_mesh(cuts={layers!r}): the loss does not use the layer {layer!r}, so no stage can begin there. "
-                "Name a layer that the loss uses."
-            )
+            problem = f"the loss does not use the layer {layer!r}, so no stage can begin there"
+            fix = "Name a layer that the loss uses"
+            if not _weights_of(layer, names, places):
+                problem = f"{layer!r} is not a layer of a loop at which a stage can begin"
+                fix = "Check the number after the colon, which counts from 0, or leave out cuts="
+            raise ValueError(f"on_mesh(cuts={layers!r}): {problem}. {fix}.")
         if cut <= cuts[-1]:
             raise ValueError(
                 f"on_mesh(cuts={layers!r}): the stage before {layer!r} would be empty. List the layers in the order in "
-                "which the model runs them, and leave out the model's first layer. To name layer 4 of a loop, write "
-                "for example 'blocks:4'."
+                "which the model runs them, and leave out the model's first layer. Layers of a loop count from 0, so "
+                "'blocks:4' is the fifth."
             )
         cuts.append(cut)
     return cuts[1:]

@@ -84,8 +84,8 @@ def algorithm(request: planning.Request) -> Algorithm:
             )
         if jax.tree.leaves(shapes_of(params)) != jax.tree.leaves(request.params):
             raise ValueError(
-                "on_mesh: init was given params with other dtypes than those of model.init. Give on_mesh a model whose "
-                "init returns your dtypes, such as model._replace(init=lambda key: params)."
+                "on_mesh: init was given params with other dtypes than those of model.init. Cast the params to those "
+                "dtypes, or give on_mesh a model whose init returns your dtypes."
             )
         return State._make([*started(plan.layout.distributed(params)), plan.frozen.packed()])
 
@@ -172,7 +172,7 @@ def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradi
     )
     if needed > memory * _ROUNDING:
         raise ValueError(
-            f"on_mesh(memory={memory:g}): a device needs {needed} bytes, because it also gets copies of weights that "
+            f"on_mesh(memory={memory:g}): a device needs {needed} bytes, including its copies of any weights that "
             "several stages use, such as a tied embedding. Raise memory to that number. If the loss has an L2 penalty, "
             "which uses all weights, use weight decay in the optimizer instead."
         )
