@@ -113,9 +113,10 @@ def latest(folder: str | os.PathLike) -> int | None:
     if found:
         return found[-1]
     if others:
+        examples = ", ".join(others[:3]) + (", ..." if len(others) > 3 else "")
         raise ValueError(
-            f"{folder}: this folder contains no jfed checkpoint, but has other files ({', '.join(others[:3])}). Choose "
-            "a new or empty folder."
+            f"{folder}: this folder contains no jfed checkpoint, but has other files ({examples}). Choose "
+            "a new or empty folder to save to, or, to restore, the folder that contains the step_... folders."
         )
     return None
 

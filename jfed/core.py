@@ -94,7 +94,7 @@ class Drawn:
                 messages.NoPrivacyGuarantee,
                 f"correlated(apart={apart}): the noise assumes that a client takes part at most once in {apart} "
                 f"rounds, but this sampler may draw a client again after {self.apart} round(s), so no epsilon holds",
-                f"Use sampling.in_turns, or set apart={self.apart}",
+                f"Use sampling.in_turns with a cohort of at most 1/{apart} of the clients, or set apart={self.apart}",
             )
 
 

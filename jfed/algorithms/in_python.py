@@ -315,10 +315,10 @@ def _check(where: str, functions: dict[str, Any], options: dict[str, Any]) -> No
     """Refuses arguments that a round in Python cannot honour."""
     for name, function in functions.items():
         if function is not None and not callable(function):
-            raise ValueError(
-                f"{where}({name}={_validate.shown(function)}): it must be a function. Pass a function that returns the "
-                f"value, as in state=lambda params: {{}}."
-            )
+            fix = "Pass the function itself, without calling it"
+            if name in ("state", "memory"):
+                fix = f"Pass a function that returns the initial value, as in {name}=lambda params: {{}}"
+            raise ValueError(f"{where}({name}={_validate.shown(function)}): it must be a function. {fix}.")
     for name in options.keys() - _OPTIONS:
         if name in _REFUSED:
             raise ValueError(
@@ -343,7 +343,7 @@ def _check_client(
     if work.by_example:
         raise ValueError(
             f"{where}(work): DP-SGD clips the gradient of each example, but jfed cannot see the gradients of a client "
-            "in plain Python. Use user-level DP, such as privacy=central:8 or privacy=local:8."
+            "in plain Python. Use user-level DP, such as privacy=local:8."
         )
     if (attack := _marks.of(work.finish).poisons) is not None and attack.needs:
         raise ValueError(

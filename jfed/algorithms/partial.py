@@ -90,8 +90,9 @@ def _partially_local(
                     "their paths."
                 )
             raise ValueError(
-                f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}. Make it return "
-                "True for the parameters that stay local and False for the shared ones, with at least one of each."
+                f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}, but the method "
+                "needs both local and shared parameters. If the model has only one layer, use a deeper one; otherwise "
+                "pass an `is_local` that returns True only for the paths that stay local."
             )
         if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
             messages.warn(

@@ -135,8 +135,8 @@ def _groups(n: int, rest: str) -> list:
         sizes, along = dict(re.findall(r"'([^']+)'=(\d+)", mesh)), re.fullmatch(r" \{((?:'[^']+',?)+)\}", axes)
         if not along or math.prod(map(int, sizes.values())) != n:
             raise ValueError(
-                f"compiled(text): jfed cannot parse how this program writes its groups of devices ({text}). Count the "
-                "function with count.traced instead."
+                f"compiled(text): jfed cannot parse how this program writes its groups of devices ({text}). If the "
+                "function uses jax.shard_map, count it with count.traced instead."
             )
         return groups({k: int(v) for k, v in sizes.items()}, re.findall(r"'([^']+)'", along[1])).tolist()
     if text.startswith("{"):

@@ -29,8 +29,8 @@ def trace(where: str, f: Callable, args: Sequence[Any]) -> Jaxpr:
     jaxpr = jax.make_jaxpr(f)(*args).jaxpr
     if not bodies.find(jaxpr, bodies.ShardMap):
         raise ValueError(
-            f"{where}(f): f does not call jax.shard_map, so it has no communication between devices to analyse. Wrap f "
-            "in a jax.shard_map."
+            f"{where}(f): f does not call jax.shard_map, and only communication inside a shard_map can be analysed "
+            "here. Wrap f in jax.shard_map, or, if jit shards f automatically, count its bytes with count.compiled."
         )
     return jaxpr
 

@@ -125,8 +125,7 @@ def _power_of_two(where: str, axis_name: Axis) -> int:
     if n & (n - 1):
         raise ValueError(
             f"{where}(axis_name={axis_name!r}): the axis has {n} devices, but this algorithm needs a power of two. Use "
-            "the ring version of this collective, or halving_doubling_all_reduce, which both work for any number of "
-            "devices."
+            f"the ring version, ring_{where.partition('_')[2]}, which works for any number of devices."
         )
     return n
 

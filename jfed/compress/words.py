@@ -194,7 +194,7 @@ def _link(text: str, word: _Word, num_clients: int | None, contraction: bool) ->
         if stated is None or stated != (num_clients or stated):
             raise ValueError(
                 f"compressor {text!r}: perm_k needs the number of senders, which must equal the total number of "
-                f"clients. Write perm_k:{num_clients or 'N with that number for N'}"
+                f"clients. For {num_clients or 20} clients, write perm_k:{num_clients or 20}."
             )
         defaults["num_clients"] = stated
     link = _called(text, row.example, row.function, unnamed, defaults | word.named)

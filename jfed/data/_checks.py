@@ -246,9 +246,11 @@ def check_finite(where: str, leaves: list[tuple[str, np.ndarray]], number: np.nd
         # jnp knows bfloat16 and its kin as floating; numpy does not.
         if jnp.issubdtype(leaf.dtype, jnp.inexact) and not (good := np.isfinite(leaf)).all():
             row = _number(np.argmin(good.reshape(len(leaf), -1).all(axis=1)), number)
+            counted = " (counted from 0 through all clients in order)" if where == "from_clients" else ""
+            fix = "give the row the owner -1 to leave it out" if where == "by_owner" else "remove the row"
             raise ValueError(
-                f"{where}(examples): leaf {name} holds a NaN or an infinity, first in row {row}. Correct the value, or "
-                "remove the row (in data.by_owner, the owner -1 leaves a row out)."
+                f"{where}(examples): leaf {name} holds a NaN or an infinity, first in row {row}{counted}. Correct the "
+                f"value, or {fix}."
             )
 
 
@@ -293,9 +295,9 @@ def as_array(what: str, values: Any) -> np.ndarray:
     (2, 3)
     """
     if isinstance(values, Mapping):
-        raise ValueError(
-            f"{what} is a {type(values).__name__}, not an array; convert it to a plain dict of arrays with dict(...)."
-        )
+        is_in_examples = ": leaf " in what
+        fix = "convert it to a plain dict of arrays with dict(...)" if is_in_examples else "give its values as a list"
+        raise ValueError(f"{what} is a {type(values).__name__}, not an array; {fix}.")
     array = values if isinstance(values, np.ma.MaskedArray) else _stacked(what, values)
     if array.dtype == object and array.ndim:
         values = array.tolist()

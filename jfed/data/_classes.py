@@ -223,7 +223,8 @@ def named(where: str, groups: Sequence[Sequence[Any]], classes: Sequence[str]) -
         return [*map(list, groups)]
     if unknown:
         raise ValueError(
-            f"{where}: {unknown[0]} is not a label of the data. Choose among {_validate.shown(list(classes))}."
+            f"{where}: {unknown[0]} is not a label of the data. Give only labels out of "
+            f"{_validate.shown(list(classes))}, or only class indices from 0 to {len(classes) - 1}."
         )
     return by_label
 

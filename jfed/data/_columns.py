@@ -6,6 +6,7 @@ unchanged: float32, integers of at most 32 bits, and for text the bytes of its U
 Notation: E examples.
 """
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -83,7 +84,10 @@ def join(path: Any, clients: Iterable[tuple[str, Mapping[str, Any]]]) -> tuple[P
     try:
         return from_clients(trees), names
     except ValueError as error:
-        raise ValueError(f"{path}: {error}") from error
+        reason = re.sub(
+            r"^from_clients\(clients\[(\d+)\]\)", lambda match: f"client {names[int(match[1])]!r}", str(error)
+        )
+        raise ValueError(f"{path}: {reason.removeprefix('from_clients(examples): ')}") from error
 
 
 def select(where: str, available: Mapping[str, Any], wanted: Sequence[str] | None) -> list[str]:

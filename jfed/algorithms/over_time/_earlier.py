@@ -42,8 +42,10 @@ def check(where: str, stages: Stages | None, *, unlearns: bool) -> None:
     """Refuses a schedule of the other kind."""
     if isinstance(stages, Stages) and bool(stages.leaving) == unlearns:
         return
-    needed, fix = ("clients to forget", "forget=0") if unlearns else ("tasks", "tasks=5")
+    needed, fix, other = "tasks", "tasks=5", "forget"
+    if unlearns:
+        needed, fix, other = "clients to forget", "forget=0 (which unlearns client 0)", "tasks"
     raise ValueError(
-        f"{where}(stages): this method needs a run with {needed}. Add {fix} to your call of `compare`, or pass "
-        f"`stages`, an availability.Stages with {needed}."
+        f"{where}(stages): this method needs a run with {needed}. In `compare`, give {fix} and no {other}=; elsewhere, "
+        f"pass as `stages` an availability.Stages with {needed}."
     )

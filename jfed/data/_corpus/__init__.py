@@ -155,13 +155,14 @@ def _of_tokens(paths: Sequence[Path], token_dtype: str | None, vocabulary: int, 
     else:
         tokens, scan = _token_shards.read(paths, token_dtype, vocabulary or (stated.size if stated else 0))
     if vocabulary and scan.largest >= vocabulary:
+        holder = "it" if len(paths) == 1 else "this shard or a later one"
         if characters:
             raise ValueError(
-                f"{path}: it has the token {scan.largest}, but the training text has only {vocabulary} different "
+                f"{path}: {holder} has the token {scan.largest}, but the training text has only {vocabulary} different "
                 "characters. Give this set as raw text too, or give the tokenizer that wrote the file as tokenizer=."
             )
         raise ValueError(
-            f"{path}: it has the token {scan.largest}, outside the vocabulary of {vocabulary} (ids 0 to "
+            f"{path}: {holder} has the token {scan.largest}, outside the vocabulary of {vocabulary} (ids 0 to "
             f"{vocabulary - 1}). Use the tokenizer that wrote the file and a model that fits it, or give the raw texts "
             "instead."
         )

@@ -64,7 +64,7 @@ def listing(
             )
         raise ValueError(
             f"{where}: no column of labels was found, so give label= with one column of classes, or with several "
-            f"columns of 0 and 1. The table has the columns {others!r:.300}."
+            f"columns of 0 and 1. Besides the image names, the table has the columns {others!r:.300}."
         )
     if columns.label is None:
         _refuse_ids(labelled)

@@ -225,7 +225,7 @@ def _unsmoothed(where: str, finding: _smoothing.Finding, ignored: set[int]) -> l
     codes = sorted({*finding.classes, *ignored})
     found = (
         f"{where}: they were smoothed or once saved as JPEG, so each pixel is assigned to one of the "
-        f"classes {_names(codes)!r:.200}"
+        f"values {_names(codes)!r:.200}"
     )
     messages.warn(messages.DoubtfulData, found, _DECLARE)
     return codes

@@ -22,6 +22,7 @@ from jfed.data._tables import _limits
 
 MOST_CLASSES = 1_000_000
 
+_STORE_IMAGES = "Store the bytes of the image files in a column, or give the folder of the images as the source"
 _SHARD = re.compile(r"(?P<part>.+)-(?P<number>\d+)-of-(?P<count>\d+)(-\w+)?")
 _ROWS_A_BATCH = 32  # pyarrow cannot hold more than 2 GiB of a nested column in one batch
 
@@ -233,10 +234,13 @@ def _column(path: Path | str, schema: Any, option: str, given: str | None, candi
     if option in candidates:
         return option
     if len(candidates) != 1:
-        raise ValueError(
-            f"{path}: it is unclear which column contains the {option}s, so give {option}= with one of "
-            f"{candidates or schema.names}."
+        problem = (
+            f"it is unclear which column contains the {option}s, so give {option}= with one of "
+            f"{candidates or schema.names}"
         )
+        if option == "image" and not candidates:
+            problem = f"none of the columns {schema.names} contains encoded images. {_STORE_IMAGES}"
+        raise ValueError(f"{path}: {problem}.")
     return candidates[0]
 
 
@@ -279,10 +283,8 @@ def _chosen(path: Path | str, schema: Any, classes: dict[str, list[str]], column
     """The column of images; and that of labels, followed by that of clients if one is given."""
     image = _column(path, schema, "image", columns.image, _image_columns(schema))
     if image not in _image_columns(schema):
-        raise ValueError(
-            f"{path}: the column image={image!r} contains no encoded images. Give one of the columns "
-            f"{_image_columns(schema)}."
-        )
+        fix = f"Give one of the columns {_image_columns(schema)}" if _image_columns(schema) else _STORE_IMAGES
+        raise ValueError(f"{path}: the column image={image!r} contains no encoded images. {fix}.")
     candidates = [name for name in schema.names if name in (*classes, "label", "labels") and name != columns.client]
     label = _column(path, schema, "label", columns.label, candidates)
     return image, [label] if columns.client is None else [label, _column(path, schema, "client", columns.client, [])]
@@ -311,7 +313,7 @@ def _label(where: str, value: Any, classes: list[str]) -> int | str | None:
     if not isinstance(value, int | float) or value % 1 or not (0 if classes else -count) <= value < count:
         raise ValueError(
             f"{where}: the label {value!r:.40} is neither a class name nor a whole number in [0, {count}). Correct the "
-            "label, or give label= with a column that has one class in each row."
+            "label (rows count from 0), or give label= with a column that has one class in each row."
         )
     return int(value)
 
@@ -345,6 +347,6 @@ def _in_batches(source: Path | str, folder: Path, batches: Iterable[Any]) -> Ite
         content, path = (cell["bytes"], cell.get("path")) if isinstance(cell, dict) else (cell, None)
         name = f"{source}, row {row}" + (f" ({path})" if path else "")
         if content is None and not path:
-            raise ValueError(f"{name}: this row has no image. Remove the row from the data set.")
+            raise ValueError(f"{name}: this row has no image. Remove the row (rows count from 0) from the data set.")
         # `datasets` stores only the path of an image that is a local file.
         yield _pixels.Picture(name, folder / str(path) if content is None else content)
