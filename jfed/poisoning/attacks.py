@@ -170,8 +170,8 @@ def dba(
     _check_classes("dba", None, target)
     if not isinstance(parts, int) and (not isinstance(parts, Sequence) or not parts):
         raise ValueError(
-            f"dba(parts={_validate.shown(parts)}): it must be a non-empty list of triggers. Pass, for example, "
-            "poisoning.dba_parts(6)."
+            f"dba(parts={_validate.shown(parts)}): it must be a non-empty list of triggers, or the length of the "
+            "default strokes in pixels. Pass, for example, parts=6."
         )
     stamps = dba_parts(parts) if isinstance(parts, int) else [_checked_trigger("dba", part) for part in parts]
 
@@ -246,9 +246,14 @@ def with_success(metrics: Callable, attack: Attack) -> Callable:
     """
     goal = getattr(attack, "goal", None)
     if goal is None:
+        if not isinstance(attack, Attack):
+            raise ValueError(
+                f"with_success(attack={_validate.shown(attack)}): it needs a poisoning.Attack with a target, such as "
+                "poisoning.backdoor(). For an AdaptiveAttack, pass the Attack that its `attack(state)` returns."
+            )
         raise ValueError(
-            "with_success(attack): this attack has no target, so it has no success rate. Use the metrics without "
-            "with_success; the accuracy shows the attack's harm."
+            "with_success(attack): this attack has no target (its `goal` is None), so it has no success rate. Use the "
+            "metrics without with_success, or give your own Attack a `goal`."
         )
 
     def both(params: Tree, batch: Tree, **given: jax.Array) -> dict[str, tuple[jax.Array, jax.Array]]:

@@ -169,9 +169,9 @@ def _noise_for(
             "or the guarantee would hold without any noise. Lower delta."
         )
     if accountant == "pld" and delta < _SMALLEST_DELTA:
+        fix = "Raise delta" if drawn.capacity else "Raise delta, or pass accountant='rdp'"
         raise ValueError(
-            f"noise_for(delta={delta}): the accountant 'pld' cannot handle a delta below {_SMALLEST_DELTA}. Raise "
-            "delta, or pass accountant='rdp'."
+            f"noise_for(delta={delta}): the accountant 'pld' cannot handle a delta below {_SMALLEST_DELTA}. {fix}."
         )
 
     def excess(log_noise: float, how: str) -> float:

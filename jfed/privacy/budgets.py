@@ -140,9 +140,10 @@ def _checked(budget: Budget) -> Budget:
     where = f"{budget.kind}_dp"
     for name in ("epsilon", "delta", "clip"):
         if isinstance(getattr(budget, name), str | bool):
+            example = {"epsilon": "8", "delta": "1e-5", "clip": "1.0"}[name]
             raise ValueError(
                 f"{where}({name}={getattr(budget, name)!r}): it must be a number. Write, for example, "
-                f"privacy={budget.kind}:8 for an epsilon of 8."
+                f"{name}={example}, without quotes."
             )
     for name in ("epsilon", "delta"):
         cure = "Pass a Python float, or use privacy.gaussian, whose `noise` may be traced"

@@ -143,9 +143,12 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
     def decode(total: Tree, state: Tree, shared: Shared, clients_: Cohort, rows: Tree) -> tuple[Tree, Tree, dict]:
         sigma, longest, steps = scales(sum(x.size for x in jax.tree.leaves(total)))
         if (count := clients_.ids.shape[0]) * (longest + _TAIL * sigma) >= 2**31:
+            fix = "Sample fewer clients in a round"
+            if sigma == _SIGMA and longest > _TAIL * sigma:
+                fix = "Raise `noise`, since less noise needs larger integers, or sample fewer clients in a round"
             raise ValueError(
                 f"discrete_gaussian(noise={noise}, fewest={fewest}): the sum of {count} clients could overflow 32 "
-                "bits, because less noise needs a finer integer scale. Raise `noise`."
+                f"bits. {fix}."
             )
         enough = jnp.sum(clients_.weight > 0) >= fewest
         in_steps = _unpacked(total, shared) if is_packed() else optax.tree.cast(total, jnp.int32)

@@ -78,9 +78,10 @@ def frequent_words(
         len(words), epsilon=epsilon, delta=max(len(words), 2) ** -2 if delta is None else delta, length=length
     )
     if asked < needed:
+        other = ", or raise epsilon" if len(words) >= needed * (needed + 1) else ""  # else no epsilon is high enough
         raise ValueError(
             f"frequent_words({len(words)} words, epsilon={epsilon}): only {asked} users would vote in a round, but a "
-            f"prefix needs {needed} votes, so no word could be found. Pass the words of more users, or raise epsilon."
+            f"prefix needs {needed} votes, so no word could be found. Pass the words of more users{other}."
         )
     rng, ended = np.random.default_rng(seed), [(word + _END)[:length] for word in words]
     found, complete = {""}, []

@@ -73,7 +73,8 @@ def minimised(
             f"problem: the optimal value f* may be inaccurate, since Newton's method has not converged after {_STEPS} "
             f"steps (its decrement is still {decrement:.1e})"
         )
-        messages.warn(messages.DoubtfulData, what, "Give a larger penalty, or standardise the features")
+        fix = "Give a larger penalty (a smaller `condition`, if you set that), or standardise the features"
+        messages.warn(messages.DoubtfulData, what, fix)
     return x, at(x)[0]
 
 

@@ -49,8 +49,9 @@ def quadratics(
     n, d = num_clients, dimension
     if 64 * n * d * d > _machine.host_memory():
         raise ValueError(
-            f"quadratics(num_clients={n}, dimension={d}): the clients' Hessians need {64 * n * d * d / 1e9:.3g} GB, "
-            f"but this machine has {_machine.host_memory() / 1e9:.3g} GB of memory. Lower dimension or num_clients."
+            f"quadratics(num_clients={n}, dimension={d}): the clients' Hessians need {64 * n * d * d / 1e9:.3g} GB "
+            f"while they are computed, but this machine has {_machine.host_memory() / 1e9:.3g} GB of memory. Lower "
+            "dimension or num_clients."
         )
     random = np.random.RandomState(seed)  # numpy never changes this stream
     spectrum = np.diag(np.geomspace(1 / condition, 1, d))

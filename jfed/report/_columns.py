@@ -242,7 +242,7 @@ def named(result: "Comparison", name: str) -> Column:
         known = [*result.cells[0].curves, "best", "best_round", "last_5", "tuned"]
         raise ValueError(
             f"comparison: {result.cells[0].method} has no {name!r} to show as a column; choose among "
-            f"{', '.join(known)}."
+            f"{', '.join(known)}, or the further columns that help(report.Comparison.table) lists."
         )
     return of_metric(result, name)
 

@@ -154,13 +154,14 @@ def clocked(
         if "seconds" in predicted:
             raise ValueError(
                 "clocked(algorithm): the method already has a clock of its own, and reports the metric 'seconds'. "
-                "Leave out the fleet; if the method has an argument `duration`, pass duration=systems.duration(fleet, "
-                "...) to use the devices' times."
+                "Run it without clocked (in compare, without fleet=); if it has an argument `duration`, pass "
+                "duration=systems.duration(fleet, ...) to use the devices' times."
             )
         if "traffic" not in predicted:
             raise ValueError(
                 "clocked(algorithm): the method does not count its bytes in the metric 'traffic', which is needed to "
-                "time its transfers. Leave out the fleet, or write the method with algorithms.build, which counts them."
+                "time its transfers. Write the method with algorithms.build, which counts them, or run it without "
+                "clocked (in compare, without fleet=)."
             )
         _validate.no_auction("clocked", predicted)
         _validate.new_metrics("clocked", predicted, "late", "interrupted", "partial", "joules")

@@ -240,7 +240,7 @@ def charging(
         most = float(np.i0(peak) / np.exp(peak))
         raise ValueError(
             f"charging(share={share}, peak={peak}): at the best hour, more than 100% of the phones would be available. "
-            f"Use a share of at most {most:.2f}, or a lower peak."
+            f"Use a share of at most {np.floor(100 * most) / 100:.2f}, or a lower peak."
         )
 
     def available(ids: jax.Array, seconds: jax.Array) -> jax.Array:

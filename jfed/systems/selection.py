@@ -73,7 +73,7 @@ def losses_of(work: ClientWork) -> Losses:
     if work.whole is None:
         raise ValueError(
             "losses_of(work): the work has no `whole` function to compute the loss over all examples of a client. Make "
-            "the work with local.sgd."
+            "the work with local.sgd, and without DP-SGD (private_examples), which removes that function."
         )
     whole = work.whole
 

@@ -127,8 +127,8 @@ def join_tables(
     people = list(places("labels", *labels))
     if (gaps := _labels.gaps(labels[1])).any():
         raise ValueError(
-            f"join_tables(labels): row {np.argmax(gaps)} has no label. Remove that row, or give it the label -100, "
-            "which the loss ignores."
+            f"join_tables(labels): row {np.argwhere(gaps)[0][0]} has no label (its id is "
+            f"{people[np.argwhere(gaps)[0][0]]!r}). Remove that row, or give it the label -100, which the loss ignores."
         )
     table: dict[str, Any] = {"y": np.asarray(labels[1]), "present": {}}
     for name, (ids, rows) in parties.items():

@@ -53,8 +53,8 @@ def binned(x: np.ndarray, limits: np.ndarray) -> np.ndarray:
 def _filled(where: str, x: np.ndarray) -> np.ndarray:
     if (gaps := _labels.gaps(x)).any():
         raise ValueError(
-            f"{where}(x): a value is missing, first in row {np.argwhere(gaps)[0][0]}, and these trees cannot handle "
-            "missing values. Fill them in, and add a column that marks which were missing."
+            f"{where}(x): a value is missing, first in row {np.argwhere(gaps)[0][0]} (counted from 0), and these trees "
+            "cannot handle missing values. Fill them in, and add a column that marks which were missing."
         )
     return np.asarray(x)
 

@@ -51,9 +51,12 @@ class Placing(NamedTuple):
 def of(where: str, model: Layered, mesh: Mesh, *, chunks: int, fully_sharded: bool) -> Placing:
     """Assigns the parts of a model to the devices of a mesh."""
     if not hasattr(model, "functions"):
+        example, fix = "transformer(...)", "To train any other model on a mesh, use parallel.on_mesh"
+        if where == "predict_on_mesh":
+            example, fix = "published(model)", "To predict with any other model, call model.apply(params, x)"
         raise ValueError(
             f"{where}(model={type(model).__name__}): it works only with a parallel.Layered model, such as "
-            "parallel.transformer(...). To train any other model on a mesh, use parallel.on_mesh."
+            f"parallel.{example}. {fix}."
         )
     if not isinstance(mesh, Mesh) or not set(mesh.axis_names) <= set(AXES):
         raise ValueError(
@@ -129,10 +132,13 @@ def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule 
         schedule = schedule(stages, microbatches)
     check(schedule)
     if (schedule.op.shape[1], schedule.microbatches) != (stages, microbatches):
+        fix = f"Make the schedule for {stages} devices, and give its number of microbatches as microbatches="
+        if schedule.op.shape[1] == stages:
+            fix = f"Give microbatches={schedule.microbatches}, or make the schedule for {microbatches}"
         raise ValueError(
             f"{where}(schedule=...): the schedule is for {schedule.op.shape[1]} devices and {schedule.microbatches} "
-            f"microbatches, but the mesh's axis 'pipe' has {stages} devices and microbatches={microbatches}. Make the "
-            f"schedule for {stages} devices and {microbatches} microbatches."
+            f"microbatches, but the mesh's axis 'pipe' has {stages} devices and {where} has "
+            f"microbatches={microbatches}. {fix}."
         )
     return schedule
 

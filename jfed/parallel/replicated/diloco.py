@@ -190,9 +190,13 @@ def muloco(
             lambda path, x: "muon" if x.ndim == 2 and is_hidden(tree.name_of(path)) else "adamw", params
         )
         if "muon" not in jax.tree.leaves(found):
+            paths = [tree.name_of(path) for path, x in jax.tree.leaves_with_path(params) if x.ndim == 2]
+            fix = "Use diloco for this model, which has no array with two axes"
+            if paths:
+                fix = f"Give is_hidden= a function that is True for the hidden ones among {_validate.shown(paths)}"
             raise ValueError(
-                "muloco(is_hidden): it selects no matrix of the model, so Muon would train nothing. Give is_hidden= a "
-                "function that returns True for the paths of hidden layers, such as lambda path: 'dense' in path."
+                "muloco(is_hidden): it selects no matrix of the model (by default, it selects the paths that contain "
+                f"'block'), so Muon would train nothing. {fix}."
             )
         return found
 

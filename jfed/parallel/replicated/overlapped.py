@@ -113,10 +113,12 @@ def streaming_diloco(
 
     def init_fn(params: Tree) -> StreamingState:
         if (used := {number_of(path) for path, _ in jax.tree.leaves_with_path(params)}) != set(range(fragments)):
+            fix = "Use fewer fragments, or give fragment_of=, a function from a parameter's path to its fragment"
+            if fragment_of is not None:
+                fix = f"Let fragment_of return each number from 0 to {fragments - 1} and no other, or change fragments"
             raise ValueError(
                 f"{where}(fragments={fragments}): each fragment from 0 to {fragments - 1} needs some parameters, but "
-                f"the parameters were assigned to the fragments {sorted(used)}. Use fewer fragments, or give "
-                "fragment_of=, a function from a parameter's path to its fragment."
+                f"the parameters were assigned to the fragments {sorted(used)}. {fix}."
             )
         params = _workers.placed(local.team, params)
         models, states, links = _workers.each(
