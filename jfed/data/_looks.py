@@ -15,8 +15,9 @@ from jax.scipy.ndimage import map_coordinates
 def on_pixels(where: str, function: Callable[[Array], Array], x: Array) -> Array:
     """Applies a function of such floats to images of floats or bytes, with or without an axis of channels."""
     if x.ndim not in (3, 4) or not (x.dtype == jnp.uint8 or jnp.issubdtype(x.dtype, jnp.floating)):
+        shape = ", ".join(map(str, ("batch", *x.shape[1:])))  # x may be a chunk of the caller's rows
         raise ValueError(
-            f"{where}(x of {x.dtype}{list(x.shape)}): images must be floats or uint8, with the shape [batch, height, "
+            f"{where}(x of {x.dtype}[{shape}]): images must be floats or uint8, with the shape [batch, height, "
             "width] or [batch, height, width, channels]. Reshape or convert the images."
         )
     scale = 255 if x.dtype == jnp.uint8 else 1

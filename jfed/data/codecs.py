@@ -228,7 +228,12 @@ def _mode(where: str, shape: Sequence[int], format: str, cure: str) -> str:
 
 def _pixels(images: np.ndarray, format: str) -> np.ndarray:
     """Converts images to the form that Pillow takes: uint8 [n, rows, columns] or [n, rows, columns, channels]."""
-    _mode("encode(examples", images.shape, format, "reshape them")
+    _mode(
+        "encode(examples",
+        images.shape,
+        format,
+        "reshape them if they are flat, or move their channels to the last axis",
+    )
     if images.dtype != np.uint8:
         if not jnp.issubdtype(images.dtype, jnp.floating):
             raise ValueError(

@@ -226,7 +226,8 @@ def read_images(
         columns = _label_tables.Columns(label, client, part)
         listing = _sources.listing(path, _sources.Asked(layout, parts, image, columns, labels, masks))
     if not _has_masks(listing):
-        _sources.refuse(path, "images without masks", **for_masks)
+        fix = "name the folder of masks with masks= if the images are files in folders"
+        _sources.refuse(path, "images without masks", fix, **for_masks)
     for note in listing.notes:
         messages.warn(messages.DoubtfulData, f"{path}: {note}")
     return _decoded(listing, side, channels, bits, of_masks)

@@ -342,7 +342,10 @@ def _sorted_by_class(rng: np.random.Generator, labels: np.ndarray) -> tuple[np.n
 
 
 def _check(where: str, num_examples: int, num_clients: int, each: int, name: str | None = "min_size") -> None:
-    _validate.at_least_one(where, "num_examples", num_examples, "give a data set with at least one example")
+    fix = "give the number of examples, such as len(labels)"
+    if _validate.is_whole(num_examples):
+        fix = "give a data set with at least one example"
+    _validate.at_least_one(where, "num_examples", num_examples, fix)
     _validate.at_least_one(where, "num_clients", num_clients, "100 is usual")
     _validate.whole_number(where, str(name), each, "1 is usual")
     if num_clients * each > num_examples:

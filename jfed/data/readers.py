@@ -106,8 +106,8 @@ def from_hugging_face(
     names = getattr(dataset, "column_names", None)
     if not isinstance(names, list | tuple) or not hasattr(dataset, "with_format"):
         raise ValueError(
-            f"from_hugging_face({type(dataset).__name__}): it needs one split of a data set that is not streamed. "
-            "Select a split, as in load_dataset(...)['train'], and leave out streaming=True."
+            f"from_hugging_face({type(dataset).__name__}): it needs one split of a Hugging Face data set that is not "
+            "streamed. Give a Dataset, as in load_dataset(...)['train'], and leave out streaming=True."
         )
     has_transform = _hugging_face.has_transform(dataset)
     names = list(dataset[:1]) if has_transform else names

@@ -196,8 +196,8 @@ def downscale(images: np.ndarray, side: int) -> np.ndarray:
     count, height, width, channels = np.shape(images)
     if height != width:
         raise ValueError(
-            f"downscale(side={side}): the images are {height} x {width} pixels, but they must be square. Crop them "
-            "first."
+            f"downscale(side={side}): images of shape {[height, width, channels]} are read as {height} x {width} "
+            "pixels, but they must be square. Crop them, or transpose them if their channels come first."
         )
     if height % side:
         raise ValueError(

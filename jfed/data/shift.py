@@ -64,9 +64,12 @@ def rotate(population: Population, *, leaf: str = "x") -> Population:
     """
     x = np.asarray(leaf_named("rotate", population.examples, leaf, "leaf"))
     if x.ndim not in (3, 4) or x.shape[1] != x.shape[2]:
+        fix = "Crop or reshape rows into square images first"
+        if x.ndim == 4 and x.shape[2] == x.shape[3]:
+            fix = "Move the channels to the last axis, as in x.transpose(0, 2, 3, 1)"
         raise ValueError(
             f"rotate(leaf={leaf!r}): it needs square images of shape [examples, side, side], with or without a last "
-            f"axis of channels, but got {list(x.shape)}. Crop or reshape rows into square images first."
+            f"axis of channels, but got {list(x.shape)}. {fix}."
         )
     turns = np.maximum(owner(population), 0) % 4
     out = x.copy()

@@ -99,7 +99,7 @@ def read_sqlite(
     if newest.exists() and newest.stat().st_size:
         raise ValueError(
             f"{path}: its newest rows are still in {newest.name}; close the program that writes it, or run: "
-            f"sqlite3 {path.name} 'PRAGMA journal_mode=DELETE'"
+            f"sqlite3 '{path}' 'PRAGMA journal_mode=DELETE'"
         )
     with contextlib.ExitStack() as stack:
         database = stack.enter_context(_files.unpacked(path, max_unpacked, "raise max_unpacked"))

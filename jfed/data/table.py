@@ -182,6 +182,7 @@ def read_table(
                 f"{cells.where}: the party {empty!r} has no columns. List at least one for it in parties=."
             )
         cure = "List fewer columns in leave_out=" if leave_out else "Give a table that also has columns of features"
+        cure += ", or give needs_features=False (window= in compare) if the labels are a time series"
         raise ValueError(f"{cells.where}: no column is left to use as a feature, besides the label or client. {cure}.")
     absent = {name: np.nan for name in features if name not in cells.frame}
     if absent:
@@ -238,7 +239,7 @@ def read_table(
     if label in found:
         y = found[label].value
         whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31
-        examples["y"] = y.astype(np.int32) if whole else _short(cells, label, y)
+        examples["y"] = y.astype(np.int32) if whole else _short(cells, label, y, is_label=True)
     owner, clients = (found[client].value, found[client].learned) if client in found else (None, [])
     count = {name: int(column.gap.sum()) for name, column in found.items() if column.gap.any()}
     _columns.tie(examples, names | {_columns.CLASSES: rules.classes})
@@ -368,20 +369,23 @@ def _of_classes(where: Any, name: str, texts: list[str], place: np.ndarray, know
     else:
         own, plain = _classes.without_none(labels), {*map(_classes.name_of, labels)}
         own = own if len(plain) == len(labels) else _classes.without_none(plain)  # as written, unless 1 is beside 1.0
-        classes = _kinds(where, name, own, known, int(np.array([*map(bool, texts)])[place].sum()))
+        classes = _kinds(where, name, own, known, int(np.array([*map(bool, texts)])[place].sum()), is_label=True)
         number = _classes.numbers(labels, classes)
     number = dict.fromkeys(labels - _classes.without_none(labels), NO_LABEL) | number
     value = np.array([number.get(text, -1) for text in texts])[place]
     return _Column(value, value == -1, classes)
 
 
-def _kinds(where: Any, name: str, words: set[str], known: list[str] | bool | None, rows: int) -> list[str]:
+def _kinds(
+    where: Any, name: str, words: set[str], known: list[str] | bool | None, rows: int, *, is_label: bool = False
+) -> list[str]:
     """The words of a column, in alphabetical order; refuses many amounts or dates, and two words that are one."""
     kinds = known if isinstance(known, list) else sorted(words)
     if message := _names.two_spellings(where, name, {*kinds, *words}):
         raise ValueError(f"{message}.")
     if known is None and (found := _names.no_plain_numbers(where, name, kinds)):
-        cure = "save the values as plain numbers, or list the column in words= (for categories) or leave_out="
+        cure = "save the values as plain numbers, or list the column in words= (for categories)"
+        cure += "" if is_label else " or leave_out="
         if _names.are_no_categories(kinds, rows):
             raise ValueError(f"{found}; {cure}.")
         # A few may be categories, as doses are.
@@ -452,11 +456,12 @@ def _on_cores(function: Callable[[Any], Any], parts: Iterable[Any]) -> list[Any]
         return list(threads.map(function, parts))
 
 
-def _short(cells: _cells.Cells, name: str, value: np.ndarray) -> np.ndarray:
+def _short(cells: _cells.Cells, name: str, value: np.ndarray, *, is_label: bool = False) -> np.ndarray:
     """Numbers as float32, with a warning if that changes digits before the point."""
     short = value.astype(np.float32)
     if max(short.max(), -short.min()) >= 2**23 and np.abs(short - value).max() >= 0.5:
-        cure = "Subtract the column's smallest value, or list the column in words= (for categories) or leave_out="
+        cure = "Subtract the column's smallest value, or list the column in words= (for categories)"
+        cure += "" if is_label else " or leave_out="
         messages.warn(
             messages.DoubtfulData,
             f"{cells.where}: {name!r} has more digits than float32 holds, so its values are rounded",

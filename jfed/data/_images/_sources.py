@@ -43,11 +43,12 @@ class _Tables(NamedTuple):
     unread: dict[Path, str]  # with the cause
 
 
-def refuse(path: Path, kind: str, **options: Any) -> None:
+def refuse(path: Path, kind: str, other_fix: str = "", **options: Any) -> None:
     """Raises a `ValueError` if an option is given that a kind of source does not take."""
     for name, value in options.items():
         if value is not None and value is not False:
-            raise ValueError(f"{path}: it contains {kind}, so {name}={value!r:.60} does not apply. Remove {name}=.")
+            fix = f"Remove {name}=, or {other_fix}" if other_fix else f"Remove {name}="
+            raise ValueError(f"{path}: it is read as {kind}, so {name}={value!r:.60} does not apply. {fix}.")
 
 
 def listing(root: Path, asked: Asked) -> Listing:
@@ -134,6 +135,7 @@ def _by_table(root: Path, files: Sequence[File], asked: Asked) -> Listing:
         refuse(
             root,
             "image files without a table of labels",
+            "give the path of the table as labels=",
             labels=asked.labels,
             image=asked.image,
             **asked.columns._asdict(),

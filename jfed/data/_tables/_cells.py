@@ -138,7 +138,10 @@ class Asked(NamedTuple):
             return list(columns), int(has_header)
         top = self.best_row(rows)
         header = [trimmed(cell) for cell in rows[top]]
-        self.require(where, header, f", or list all columns in column_names= if the file has no header{fix}")
+        fix = f", or list all columns in column_names= if the file has no header{fix}"
+        if self.caller == "corpus":  # which has no options for the format of a table
+            fix = ", or give the column of texts as text="
+        self.require(where, header, fix)
         return header, top + 1
 
     def places(self, where: Any, header: Sequence[Any]) -> dict[int, str]:

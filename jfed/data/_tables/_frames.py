@@ -309,7 +309,9 @@ def _written_numbers(cells: Cells, asked: Asked) -> Iterator[Iterable[Any]]:
     words, missing = {*asked.words}, {*asked.missing}
     for name, dtype in cells.frame.dtypes.items():
         if name not in words and dtype.kind in "OU" and _may_have_decimals(cells.frame[name]):
-            place, found = _cells.distinct(cells, name, "name the column in leave_out=")
+            may_be_left_out = asked.caller == "read_table" and name not in asked.names
+            fix = "name the column in leave_out=" if may_be_left_out else "give each row a single value"
+            place, found = _cells.distinct(cells, name, fix)
             counts = np.bincount(place + 1, minlength=len(found) + 1)[1:]
             numbers = counts[[_cells.is_number(cell) for cell in found]].sum()
             if 2 * numbers > counts[[cell not in missing for cell in found]].sum():

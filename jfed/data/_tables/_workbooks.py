@@ -38,7 +38,8 @@ def read(path: Path, asked: Asked, form: Format) -> Cells:
         fix = f". The workbook has the sheets {', '.join(map(repr, titles))}, so choose the right one with sheet="
         title = titles[int(form.sheet)] if form.sheet in range(-len(titles), len(titles)) else form.sheet
         if title not in titles:
-            raise ValueError(f"{path}: there is no sheet {title!r}{fix}.")
+            numbering = "" if isinstance(title, str) else " (sheet numbers count from 0)"
+            raise ValueError(f"{path}: there is no sheet {title!r}{numbering}{fix}.")
         lines, rows = _filled_rows(path, book[title])
         filled = {i for row in rows for i in row}
         width = max(filled, default=-1) + 1
@@ -108,8 +109,8 @@ def _text(cell: Any) -> Any:
 
 def _check_errors(cells: Cells, places: Mapping[int, str], asked: Asked) -> None:
     errors = [error for error in _ERRORS if error not in asked.missing]
-    fix = "delete its row" if asked.texts else "add this error value to missing="
     for name in places.values():
+        fix = "delete its row" if asked.texts or name in asked.names else "add this error value to missing="
         for row in np.flatnonzero(cells.frame[name].isin(errors)):
             cause = f"since Excel shows {cells.frame[name].iloc[row]} there. Correct the cell, or {fix}"
             raise ValueError(f"{cells.place(int(row))}: {name!r} is missing, {cause}.")

@@ -237,6 +237,8 @@ def _check_unknown(
     if wrong := {label for label in unknown if not _may_mean_none(label)}:
         cause = "the training texts have no class of this name, only" if is_like else "the classes are"
         fix = "Correct the label, add it to missing=, or remove such rows"
+        if not is_like:
+            fix = "Correct the label, list all classes in classes=, or add it to missing= if it means no label"
         raise cells.error(column, [label in wrong for label in labels], f", but {cause} {classes!r:.200}. {fix}.")
     if unknown:
         first = cells.describe(column, [label in unknown for label in labels])
