@@ -120,8 +120,8 @@ def read_libsvm(
     if needed > width:
         dropped = np.count_nonzero(x.indices >= width)
         messages.note(
-            f"{path}: features beyond the training file's {width:,} columns are dropped, which removes {dropped:,} "
-            "values from this table."
+            f"{path}: features beyond the training file's {width:,} columns are dropped, {dropped:,} of this file's "
+            "values in all."
         )
         x = x[:, :width]
     x = sparse.csr_array((x.data, x.indices, x.indptr), (len(y), int(width)))
