@@ -91,7 +91,7 @@ def from_text(text: str, axes: Sequence[str]) -> Mesh:
 
 def sizes_of(text: str, axes: Sequence[str]) -> dict[str, int]:
     """Like `from_text`, but returns the sizes of the named axes, in the order of the text."""
-    where, cure = f"mesh={text!r}", f"Write for example {axes[0]}=2,{axes[-1]}=2"
+    where, cure = f"mesh={text!r}", f"Write for example {axes[0]}=2" + f",{axes[-1]}=2" * (len(axes) > 1)
     sizes: dict[str, int] = {}
     for part in text.split(","):
         axis, _, size = (word.strip() for word in part.partition("="))
@@ -181,9 +181,10 @@ def _be_patient() -> None:
 def devices_along(where: str, mesh: Mesh, axis: str) -> int:
     """Returns the number of devices of a mesh along an axis, or raises a `ValueError` for the function `where`."""
     if axis not in mesh.axis_names:
+        takes_axis = where != "same_shape_parties"
+        fix = "Give one of these names as axis=" if takes_axis else f"Make the mesh with mesh.make(names=({axis!r},))"
         raise ValueError(
-            f"{where}(axis={axis!r}): the mesh has axes {mesh.axis_names}, and {axis!r} is not among them. Give one of "
-            "these names as axis=."
+            f"{where}(axis={axis!r}): the mesh has axes {mesh.axis_names}, and {axis!r} is not among them. {fix}."
         )
     _explicit.check_free(where, mesh, [axis])
     return mesh.shape[axis]

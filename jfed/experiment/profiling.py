@@ -140,8 +140,8 @@ def _cell(model: Any, train: Tree, method: Any, values: Values, where: str = "pr
     design, options = _planning.designed([method], None, shared | values, train, {})
     if _routing.shared_options(design)[""].get("problem") is not None:
         raise ValueError(
-            f"{where}(problem=...): {where} times the layers of a model, and an optimisation problem has no layers. "
-            "Leave out `problem`, and give a model."
+            f"{where}(problem=...): {where} works only with a model, not with an optimisation problem. Leave out "
+            "`problem`, and give a model."
         )
     options |= {} if protocol is None else {"protocol": protocol}
     workloads = _planning.workloads_of(design, options, tests=False)

@@ -297,10 +297,14 @@ def maker(
         raise ValueError(f"compare({kind}={given!r}): it has no argument {min(odd)}; {cure}")
     if missing := [name for name in _by_name.required(function) if name not in supplied | own]:
         usual = spellings(kind).get(_by_name.name_of(function), "")
-        cure = usual if ":" in usual else f"{given}:{missing[0]}=..."
-        raise ValueError(
-            f"compare({kind}={given!r}): it needs {', '.join(missing)}, which you have not given. Write it as in {cure}"
-        )
+        if kind == "partition" and "labels" in missing:
+            cure = "Store the labels of the examples under the key 'y', or use the partition iid."
+        elif not isinstance(given, str):
+            cure = f"Bind the value with functools.partial(function, {missing[0]}=...)."
+        else:
+            sign = "," if unnamed or named else ":"
+            cure = "Write it as in " + (usual if ":" in usual else f"{given}{sign}{missing[0]}=...")
+        raise ValueError(f"compare({kind}={given!r}): it needs {', '.join(missing)}, which you have not given. {cure}")
     for name in own.keys() & parameters.keys():
         own[name] = _by_name.meant(name, own[name], _by_name.default_of(parameters[name]))
     own = read(own)
@@ -444,9 +448,10 @@ def augment(given: Any) -> Callable | None:
         )
     _refuse_torchvision(given)
     if any(given is factory for factory in functions("augment").values()):
+        usual = spellings("augment").get(given.__name__, given.__name__)
         raise ValueError(
             f"compare(augment={given.__name__}): this function creates an augmentation, and is not one itself. Either "
-            f"call it, or give its name as a string, as in augment={given.__name__!r}."
+            f"call it, or give its name as a string, as in augment={usual!r}."
         )
     if not isinstance(given, str):
         return given
@@ -487,9 +492,11 @@ def _bound(kind: str, given: str, function: Callable, /, *unnamed: Any, **named:
     try:
         inspect.signature(function).bind(*unnamed, **named)
     except TypeError as error:
+        cure = "Correct the arguments after its name"
+        cure += f", or write a function {_SIGNATURES[kind]}" if _spelling.is_own(given) else ""
         raise ValueError(
-            f"compare({kind}={given!r}): your function cannot be called with the arguments that jfed passes ({error}). "
-            f"To fit that call, write a function {_SIGNATURES[kind]}."
+            f"compare({kind}={given!r}): the function cannot be called with the arguments that it gets ({error}). "
+            f"{cure}."
         ) from None
     return lambda: function(*unnamed, **named)
 
@@ -522,8 +529,8 @@ def _known_name(kind: str, name: str, text: str) -> str:
         return name
     if "," in name:
         raise ValueError(
-            f"compare: there is no {kind} {text!r}. Separate several names with spaces, not commas, or give a list in "
-            "Python."
+            f"compare: there is no {kind} {text!r}, since a name cannot contain a comma. Separate several names with "
+            "spaces (a list in Python), and write arguments after a colon, as in name:value."
         )
     if kind == "model" and Path(text, "config.json").exists() and any(Path(text).glob("**/metrics.jsonl")):
         raise ValueError(

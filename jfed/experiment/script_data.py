@@ -227,8 +227,8 @@ class PartyOptions(DataOptions):
         if len(features) != 2 or dataset.num_classes != 2:
             raise ValueError(
                 f"--data {source}: this experiment needs two parties and two classes, but the number of parties is "
-                f"{len(features)} and that of classes {dataset.num_classes}. Use `jfed compare --methods vertical`, "
-                "which accepts any number."
+                f"{len(features)} and that of classes {dataset.num_classes}. Change --parties or --label, or use "
+                "`jfed compare --methods vertical`, which accepts more."
             )
         if taken := [name for name in features if name in _RESERVED]:
             raise ValueError(f"--parties: this experiment uses the name {taken[0]!r} itself. Rename that party.")

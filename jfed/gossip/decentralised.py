@@ -270,8 +270,8 @@ def allowed(where: str, options: dict, *, without: tuple[str, ...] = ()) -> dict
         if name not in _OPTIONS - {*without}:
             choices = ", ".join(sorted(_OPTIONS - {*without}))
             raise ValueError(
-                f"{where}({name}=...): this method does not accept that option. Remove {name}=, or use one of its "
-                f"options: {choices}."
+                f"{where}({name}=...): this method does not accept that option. Remove {name}=, or correct it to an "
+                f"argument in the signature of {where} or to one of {choices}."
             )
     return options
 

@@ -168,10 +168,12 @@ def checked_owner(where: str, graph: Graph, owner: Any) -> np.ndarray:
 
 def _check(where: str, graph: Graph, num_clients: int) -> None:
     if not isinstance(graph, Graph):
-        raise ValueError(
-            f"{where}: this function works only on the nodes of one graphs.Graph, but it got a {type(graph).__name__}. "
-            "Make a Graph with graphs.read or graphs.from_arrays."
+        fault = (
+            "no such graph is given. Use a node classification data set such as cora, or a partition such as iid"
+            if graph is None
+            else f"it got a {type(graph).__name__}. Make a Graph with graphs.read or graphs.from_arrays"
         )
+        raise ValueError(f"{where}: this function works only on the nodes of one graphs.Graph, but {fault}.")
     if graph.graph_of is not None:
         raise ValueError(
             f"{where}: this function works only on the nodes of one graph, but the data are a set of whole graphs. "

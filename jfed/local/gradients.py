@@ -153,8 +153,9 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
         )
     if two and count.dtype == bool:
         raise ValueError(
-            "loss returned a pair whose second value is boolean, but a pair is (total, count), and a loss returns "
-            "nothing else. Return only the losses, or convert the second value to a count with .astype(int)."
+            "loss returned a pair whose second value is boolean, but apart from a count or a dict of terms to log, a "
+            "loss returns nothing else. Return only the losses, or return (loss, {'name': term}) to log the value, or "
+            "convert it with .astype(int) if it is a count."
         )
     return values, jnp.where(real, _terms.as_count(count), 0) if two else real
 

@@ -76,8 +76,8 @@ def _read(path: Path) -> Any:
         return _torch.package().load(path, map_location="cpu", weights_only=True)
     except (pickle.UnpicklingError, RuntimeError, EOFError, KeyError, IndexError):
         raise ValueError(
-            f"{where}: PyTorch cannot read this file as plain weights, and jfed loads nothing else because other "
-            "objects could run code. Save only the weights, with torch.save(module.state_dict(), path)."
+            f"{where}: the file is damaged or contains more than weights (jfed loads only weights, since other "
+            "objects could run code). Save only the weights, with torch.save(module.state_dict(), path)."
         ) from None
 
 

@@ -219,8 +219,8 @@ def _run(cell: Cell, parts: Made, population: Population, test: Tree) -> _Run:
         means = parts.evaluation.means(first, test, population)
     if on_host and not in_python and (cell.tune or cell.grid):
         messages.note(
-            "evaluate cannot be compiled, because the evaluation runs on the host. The values of `tune` or `grid` "
-            "therefore run one after another, which is slower."
+            "JAX cannot compile your `evaluate` function, so the values of `tune` or `grid` run one after another, "
+            "which is slower. To run them in parallel, write `evaluate` with jax.numpy only."
         )
     calls_host = on_host or _inventory.calls_host(program.jaxpr)
     return _Run(program, state, list(means), calls_host, events)
@@ -300,10 +300,11 @@ def _check_patience(cell: Cell) -> None:
             "instead of `grid`, or leave out `patience`."
         )
     if cell.patience >= math.ceil(cell.rounds / cell.every):
+        can_evaluate_more = cell.patience < cell.rounds
+        fix = "give every=1 (--every 1) to evaluate after each round" if can_evaluate_more else "train more rounds"
         messages.note(
             f"patience={cell.patience} counts evaluations, of which {cell.label} has only "
-            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Lower the patience, or give every=1 "
-            "(--every 1) to evaluate after each round."
+            f"{math.ceil(cell.rounds / cell.every)}, so it never stops early. Lower the patience, or {fix}."
         )
 
 

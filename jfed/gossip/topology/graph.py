@@ -409,15 +409,17 @@ def check_static(where: str, topology: Topology) -> None:
     if period(topology) > 1:
         raise ValueError(
             f"{where}(topology={topology.name!r}): this graph changes, with a period of {period(topology)} rounds, but "
-            f"{where} needs the same neighbours in every round. Use a static graph, such as topology.ring."
+            f"{where} needs the same neighbours in every round. Use a static graph, such as topology.chain."
         )
 
 
 def _check_sums(where: str, topology: Topology, what: str, sums: np.ndarray, cure: str) -> None:
     if wrong := _wrong_sum(sums):
+        needs_both = where in ("gradient_tracking", "mixing_time", "d2", "choco", "choco_gossip")
+        lines, other = ("rows and columns", "") if needs_both else (f"{what}s", f" {cure}.")
         raise ValueError(
-            f"{where}(topology={topology.name!r}): in the mixing matrix, {what} {wrong}. Use weights whose {what}s add "
-            f"up to 1, such as weights=topology.metropolis on an undirected graph. {cure}."
+            f"{where}(topology={topology.name!r}): in the mixing matrix, {what} {wrong}. Use weights whose {lines} add "
+            f"up to 1, such as weights=topology.metropolis on an undirected graph.{other}"
         )
 
 

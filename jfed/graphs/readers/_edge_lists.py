@@ -138,7 +138,7 @@ def _refuse_row_numbers(cells: _cells.Cells) -> None:
     counted = [*map(str, range(len(start) + 1))]
     if len(start) > 2 and start in (counted[:-1], counted[1:]):
         raise ValueError(
-            f"{cells.where}: its first column may only number the rows, instead of naming nodes; {_FIX}, such as "
+            f"{cells.where}: its first column seems to number the rows instead of naming nodes; {_FIX}, such as "
             "ends=['column 2', 'column 3']."
         )
 

@@ -41,13 +41,16 @@ def numbers(path: Path, dtype: Any, *, rows: int | None = None, columns: int | N
         matrix = matrix.astype(dtype)
     if rows not in (None, len(matrix)):
         raise ValueError(
-            f"{path}: it has {len(matrix):,} rows, but the data set needs {rows:,} there. Download the data set again."
+            f"{path}: it has {len(matrix):,} rows, but should have {rows:,}. Correct the file, or download the data "
+            "set again."
         )
     if columns not in (None, matrix.shape[1]):
-        raise ValueError(
-            f"{path}: it has {matrix.shape[1]} columns, but this format needs {columns}. Correct the file, or download "
-            "the data set again."
+        fix = (
+            "Keep only the column to predict, since jfed supports one label for each node"
+            if path.name.startswith("node-label")
+            else "Correct the file, or download the data set again"
         )
+        raise ValueError(f"{path}: it has {matrix.shape[1]} columns, but this format needs {columns}. {fix}.")
     return matrix
 
 

@@ -196,8 +196,8 @@ def _features(where: Any, x: Any, nodes: int) -> np.ndarray:
     x = x if hasattr(x, "shape") else _common.array(where, "x", x)
     if len(x.shape) not in (1, 2) or x.shape[0] != nodes:
         fix = (
-            "Give each node one row in x and one label in y (-1 if it has none), or give graph_of= if y "
-            "labels whole graphs"
+            "Give each node one row in x and one label in y (-1 if it has none); if y labels whole graphs, give "
+            "each node one entry in graph_of= instead"
         )
         raise ValueError(
             f"{where}: x has the shape {tuple(x.shape)}, but must have the shape ({nodes}, features). {fix}."
@@ -215,8 +215,8 @@ def _features(where: Any, x: Any, nodes: int) -> np.ndarray:
     is_finite = np.isfinite(x).all(axis=1)
     if not is_finite.all():
         raise ValueError(
-            f"{where}: node {is_finite.argmin()} has a NaN or infinite feature. Replace that value with a finite "
-            "number."
+            f"{where}: node {is_finite.argmin()} has a NaN or infinite feature (counting the nodes from 0). Replace "
+            "that value with a finite number."
         )
     return x
 
@@ -282,8 +282,8 @@ def _check_graphs(where: Any, graph_of: np.ndarray, edges: np.ndarray, graphs: i
     sizes = np.bincount(graph_of, minlength=graphs)
     if not sizes.all():
         raise ValueError(
-            f"{where}: graph {sizes.argmin()} has a label but no nodes. Remove its label, and number the remaining "
-            "graphs from 0 without skipping any."
+            f"{where}: graph {sizes.argmin()} has a label but no nodes (counting the graphs from 0). Add its nodes, or "
+            "remove its label and renumber the later graphs."
         )
     crosses = graph_of[edges[:, 0]] != graph_of[edges[:, 1]]
     if crosses.any():

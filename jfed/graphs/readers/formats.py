@@ -39,8 +39,8 @@ def read(source: Any, /, **options: Any) -> Graph:
     reader = npz.read_npz if is_npz else _reader(source)
     if reader is None:
         fix = (
-            "Give an .npz file, a Planetoid, TU or OGB folder, or a table of nodes together with a table of "
-            "edges as edges="
+            "Give a PyG or networkx graph, an .npz file, a Planetoid, TU or OGB folder, or a table of nodes together "
+            "with a table of edges as edges="
         )
         what = source if isinstance(source, str | os.PathLike) else f"read(a {type(source).__name__})"
         raise ValueError(f"{what}: no graph was found there. {fix}.")
@@ -94,7 +94,7 @@ def _of_folder(folder: str | os.PathLike, /, **options: Any) -> Graph:
 def _of_tables(nodes: Any, /, edges: Any, label: str | None = None, **options: Any) -> Graph:
     if is_graph(nodes):
         raise ValueError(
-            "edges= applies only to a table of nodes, but this source is already a complete graph. Remove edges=."
+            "edges= applies only to a table of nodes, but this source already contains its edges. Remove edges=."
         )
     if label is None:
         raise ValueError(

@@ -283,7 +283,7 @@ def _labels(cells: _cells.Cells, label: str, task: str | None, how: dict[str, An
     if classes and task == "regression":
         raise ValueError(
             f"{cells.where}: the label column {label!r} has text such as {classes[0]!r:.40}, but regression needs "
-            "numbers. Remove task='regression'."
+            "numbers. Add that text to missing= if it marks unlabelled nodes, or remove task='regression'."
         )
     are_integers = read.examples["y"].dtype.kind == "i"
     if not classes and (task == "classification" or task is None and are_integers):
