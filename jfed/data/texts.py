@@ -412,13 +412,14 @@ def _next_tokens(
             f"read_texts(length={length}): {lost} of {len(windows)} texts have nothing to learn (no target token) in "
             f"their first {length} tokens"
         )
+        fix = "raise length, and make sure that conversations have an assistant message"
+        if pack:  # all texts of a client are joined, and none is cut
+            whose = "the texts" if owner is None else f"the texts of {lost} of {len(windows)} clients"
+            message = f"read_texts(pack=True): {whose} have nothing to learn (no target token)"
+            fix = "make sure that texts have two tokens or more, and that conversations have an assistant message"
         if lost == len(windows):
-            raise ValueError(f"{message}. Raise length, and make sure that conversations have an assistant message.")
-        messages.warn(
-            messages.DoubtfulData,
-            f"{message}, and are left out",
-            "To keep them, raise length, and make sure that conversations have an assistant message",
-        )
+            raise ValueError(f"{message}. {fix.capitalize()}.")
+        messages.warn(messages.DoubtfulData, f"{message}, and are left out", f"To keep them, {fix}")
     x, y = np.concatenate(windows).swapaxes(0, 1)
     return {"x": x, "y": y}, None if owner is None else np.repeat(owners, list(map(len, windows)))
 

@@ -19,7 +19,7 @@ _STATES = 4
 """The newest states that a node keeps, beside that of the server's checkpoint."""
 
 _TAG = 0x6A666565  # begins the trailer
-ANEW = "without that saved state, the node's client state and any privacy budget start from the beginning"
+ANEW = "otherwise begin a new run without it, in which the node's client state and any privacy budget start anew"
 
 
 class Update(NamedTuple):

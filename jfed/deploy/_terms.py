@@ -103,8 +103,9 @@ class Terms(NamedTuple):
         updates = before + (max(request.round - last_round, 1) if self.is_sampled else 1) + cost - 1
         if updates > self.updates:
             raise ValueError(
-                f"{who}: its privacy budget is spent, so the node stops training. To grant a second budget, restart "
-                "the node with a new memory= file. The epsilons of both budgets then add up."
+                f"{who}: its privacy budget is spent, so the node stops training. To grant a second budget, whose "
+                "epsilon adds to the first, begin a new run and give the node a new memory= file (for `jfed site`, a "
+                "new --out)."
             )
         return Spent(updates, request.round, self.updates)
 

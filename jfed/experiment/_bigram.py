@@ -63,8 +63,8 @@ def bigram(*, discount: float = 0.75, vocabulary_size: int | None = None) -> Alg
     """
     if vocabulary_size is None:
         raise ValueError(
-            "compare(bigram): it predicts words, so it needs text data. Give data=shakespeare_words, or give a table "
-            "as `data` and the name of its text column as `text`."
+            "compare(bigram): it predicts words, so it needs text data. As `train` (--data), give "
+            "'shakespeare_words', or a table together with the name of its text column as `text`."
         )
     _validate.within("bigram", "discount", discount, 1e-9, 1.0, "0.75 is usual")
     return Algorithm(

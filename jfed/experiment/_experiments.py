@@ -202,9 +202,10 @@ def _settings(labels: Any, of_file: Any) -> Values:
     labelled = {label: one for label, one in entries.items() if isinstance(one, Mapping)}
     for label in _validate.listed(labels):
         if not isinstance(label, str) or label not in labelled:
+            fix = f"Choose among {list(labelled)}, or define" if labelled else "Define"
             raise ValueError(
-                f"compare(settings): the config file has no setting {label!r}. Choose among {list(labelled)}, or "
-                "define that setting under `settings` at the top level of the file."
+                f"compare(settings): the config file has no setting {label!r}. {fix} that setting under `settings` at "
+                "the top level of the file."
             )
     lists = {name: one for name, one in entries.items() if name not in labelled}
     return {label: labelled[label] for label in _validate.listed(labels)} | lists

@@ -17,8 +17,8 @@ def frozen(work: ClientWork, *, timeline: Timeline | None = None, **options: Any
     history, fedavg = _checked("frozen", timeline).history, algorithms.fedavg(work, **options)
     if not history:
         raise ValueError(
-            "compare(frozen): this baseline trains only on the first periods of the data (the history), but no history "
-            "is given. Give the number of these periods, such as --history 5."
+            "compare(frozen): this baseline trains only on the first periods of the data (the history), but `history` "
+            "is 0. Give at least one such period, as in --history 5."
         )
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:

@@ -15,7 +15,7 @@ import jax
 import numpy as np
 from scipy import special
 
-from jfed import _validate, data
+from jfed import data
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.data._tables import _cells, _frames, _names, _parties, _site_files
@@ -92,7 +92,8 @@ def _folder_of_model(folder: Path, method: str | None, setting: str | None, seed
     chosen = [plan for plan in plans if method in (None, plan.method) and setting in (None, plan.setting)]
     if (plans or method is not None or setting is not None) and len(chosen) != 1:
         options = [f"--method {plan.method!r}" + f" --setting {plan.setting!r}" * bool(plan.setting) for plan in plans]
-        fix = f"Choose among {_validate.shown(options)}" if plans else "Leave out --method and --setting"
+        more = f", or likewise any other of the {len(options)} runs" * (len(options) > 6)
+        fix = f"Give {' or '.join(options[:6])}{more}" if plans else "Leave out --method and --setting"
         if not plans:
             fault = "this folder is not that of a whole comparison, so it has no methods or settings to choose from"
         elif chosen:
@@ -126,8 +127,8 @@ def _cells_of(rows: Any, rules: Rules, id: str | None, form: dict[str, Any]) -> 
         files = _site_files.splits_of(rows)
         if files.keys() != {"train"} or not isinstance(files["train"], dict):
             raise ValueError(
-                f"predict({rows}): these tables are named as training, validation or test data. Give only the table "
-                "to predict, or a folder with one such table for each party."
+                f"predict({rows}): these files are named as splits (train, validation, test) or as numbered shards. "
+                "Give the one file to predict, or a folder with one file for each party, named after that party."
             )
         if id is None:
             raise ValueError(

@@ -31,8 +31,8 @@ def vertical(
     """
     if bytes_of_example is None:
         raise ValueError(
-            "compare(vertical): it needs a table whose columns are split among parties. Give data=adult, or give a "
-            "table as `data` and the columns of each party as `parties`."
+            "compare(vertical): it needs a table whose columns are split among parties. As `train` (--data), "
+            "give 'adult', or a table together with the columns of each party as `parties`."
         )
     marks = _marks.of(work.steps).local_steps
     batch_size = marks.batch_size

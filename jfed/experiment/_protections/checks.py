@@ -127,9 +127,10 @@ def _check_options(cell: Cell) -> None:
             f"examples change in each round. Leave out online, or leave out {min(probes)}."
         )
     if cell.private is None and "audit" in cell.probes:
+        other = " with the method fedavg" * bool(_by_name.rests_on(cell.declared, dp_fedavg))
         raise ValueError(
             f"compare(audit=...): an audit tests the budget of the option `privacy`, but {cell.label} runs without "
-            "that option. Give a budget such as privacy=central:8, or give this method audit=none."
+            f"that option. Give a budget such as privacy=central:8{other}, or give this method audit=none."
         )
     if cell.private is None:
         return
@@ -138,15 +139,17 @@ def _check_options(cell: Cell) -> None:
     if exposed := cell.workload.exposes or (budget.kind != "example" and cell.workload.exposes_clients):
         raise ValueError(f"compare(privacy={str(budget)!r}): {exposed}")
     if cell.threat is not None and cell.threat.root is not None:
+        fix = "Use another aggregator, such as median" if needs != "summed_as" else "Leave out the aggregator"
         raise ValueError(
             f"compare(privacy={str(budget)!r}): the aggregator trains on examples of the clients at the server, which "
-            "the DP noise does not protect. Use another aggregator, such as median."
+            f"the DP noise does not protect. {fix}."
         )
     if cell.declared.clients == "all" and "duration" in takes:
+        other = f" with privacy=example:{budget.epsilon:g}" * (budget.kind != "example")
         raise ValueError(
             f"compare(privacy={str(budget)!r}): {cell.label} is asynchronous, so a fast peer trains more often than "
-            "can be accounted for in the privacy budget. Use the synchronous method dpsgd, or keep this method and "
-            "give it privacy=none."
+            f"can be accounted for in the privacy budget. Use the synchronous method dpsgd{other}, or keep this method "
+            "and give it privacy=none."
         )
     if cell.has_given_cohorts:
         raise ValueError(
@@ -162,7 +165,7 @@ def _check_options(cell: Cell) -> None:
     if budget.apart is not None and not cell.system.invites and cell.declared.clients == "pooled":
         raise ValueError(
             "compare(privacy=...): `apart` limits how often a device is invited, but a centralised method invites no "
-            "devices. Give that method a budget without `apart`."
+            f"devices. Give that method privacy=example:{budget.epsilon:g}, without `apart`, or privacy=none."
         )
     if budget.apart is not None and not cell.system.invites:
         fix = "Give train_when too" if cell.system.available is None else "Give a cohort below the number of clients"

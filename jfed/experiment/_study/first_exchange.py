@@ -69,7 +69,7 @@ def declared_by(design: Design, options: Values) -> Encoding | None:
     if not isinstance(public, str | os.PathLike) or public == "test":
         raise ValueError(
             "compare(listen=..., public_data=...): in a deployed study, public_data must be a file at the server, "
-            "since the test rows stay at the sites. Give the path of a public table."
+            "not the sites' test rows or data in memory. Give the path of a public table."
         )
     table = data.read_table(public, **reader_options(options))
     whole = tables.as_data(table, None, options.get("task"), by_client=False)

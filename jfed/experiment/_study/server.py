@@ -201,8 +201,10 @@ class Sites:
         if json.dumps(began_with) != json.dumps(self._declared):
             changed.append("encoding from public_data or start_from")
         if changed:
+            name = changed[0]
+            what = f"{name} option ({name}={stored.reading.get(name)!r})" if name in reading else name
             raise ValueError(
-                f"compare(listen=...): the study began with another {changed[0]}, which cannot change during a study. "
+                f"compare(listen=...): the study began with another {what}, which cannot change during a study. "
                 "Restore the earlier value, or give another `out` to begin a new study."
             )
         return stored

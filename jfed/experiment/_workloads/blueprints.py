@@ -114,10 +114,13 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
         if not isinstance(examples, Mapping) or not all(hasattr(examples.get(name), "shape") for name in "xy"):
             adapter = "from_nnx or from_linen" if flax.is_module(model) else "from_torch"
             has = _validate.shown(list(examples)) if isinstance(examples, Mapping) else f"a {type(examples).__name__}"
+            if isinstance(examples, Mapping) and {"x", "y"} <= examples.keys():
+                name = "y" if hasattr(examples["x"], "shape") else "x"
+                has = f"a {type(examples[name]).__name__} as {name!r}"
             raise ValueError(
                 "compare(train): to convert a Flax or PyTorch module, compare needs examples in a dict with the arrays "
-                f"'x' and 'y', but got {has}. Name the arrays 'x' and 'y', or convert the module yourself with "
-                f"models.{adapter}."
+                f"'x' and 'y', but got {has}. Give one array as 'x' and one as 'y', or convert the module yourself "
+                f"with models.{adapter}."
             )
         x, y = frames.numbers(examples["x"]), examples["y"]
         plan = Blueprint(None, x.shape[1:], dtype=x.dtype.name)

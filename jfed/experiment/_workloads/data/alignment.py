@@ -251,8 +251,8 @@ def _are_renamed(where: str, own: Sequence[str], wanted: Sequence[str]) -> bool:
 def _check_columns(where: str, own: Sequence[str], wanted: Sequence[str]) -> None:
     if absent := [name for name in wanted if name not in own]:
         raise ValueError(
-            f"{where}: the data lack the column {absent[0]!r}, which the model reads. Add it, with empty cells if its "
-            "values are unknown."
+            f"{where}: the data lack the column {absent[0]!r}, which the model reads. Add a column of exactly this "
+            "name."
         )
     if twice := [name for name in wanted if list(own).count(name) > 1]:
         raise ValueError(f"{where}: {twice[0]!r} names two columns. Give each column a name of its own.")

@@ -49,8 +49,8 @@ def numbers(x: Any) -> Any:
     if not are_numbers(x):
         raise ValueError(
             "compare: the DataFrame 'x' is not purely numeric, since it has words, categories, missing values, or "
-            "booleans mixed with numbers. Convert it to floats, or give all methods one DataFrame of inputs and labels "
-            "with label=COLUMN, which compare encodes."
+            "booleans mixed with numbers. Convert it to floats and fill in the missing values, or give all methods one "
+            "DataFrame of inputs and labels with label=COLUMN, which compare encodes."
         )
     return np.asarray(x)
 
