@@ -6,7 +6,6 @@ unchanged: float32, integers of at most 32 bits, and for text the bytes of its U
 Notation: E examples.
 """
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -84,10 +83,7 @@ def join(path: Any, clients: Iterable[tuple[str, Mapping[str, Any]]]) -> tuple[P
     try:
         return from_clients(trees), names
     except ValueError as error:
-        reason = re.sub(
-            r"^from_clients\(clients\[(\d+)\]\)", lambda match: f"client {names[int(match[1])]!r}", str(error)
-        )
-        raise ValueError(f"{path}: {reason.removeprefix('from_clients(examples): ')}") from error
+        raise ValueError(f"{path}: {error}") from error
 
 
 def select(where: str, available: Mapping[str, Any], wanted: Sequence[str] | None) -> list[str]:

@@ -160,6 +160,8 @@ def read_table(
         raise ValueError(
             f"read_table(parties): {odd[0]!r} is {role}, so no party can have it as a feature. Remove it from parties."
         )
+    if label != "" and label in leave_out:
+        raise ValueError(f"read_table(leave_out): {label!r} is the label column. Remove it from leave_out.")
     if "y" in leaves:
         raise ValueError(
             "read_table(parties): a party is named 'y', which is the key of the labels. Rename this party."

@@ -210,6 +210,8 @@ def is_switch(parameter: inspect.Parameter) -> bool:
 def hint(name: str, known: Iterable[str] | Mapping[str, str]) -> str:
     """The fix for a name that is none of the known ones; a mapping has the text to write for each."""
     texts = dict(known) if isinstance(known, Mapping) else {one: one for one in known}
+    if not texts:
+        return "there is none to choose from, so define one."
     close = difflib.get_close_matches(name.lower(), sorted(texts), n=1)
     return f"do you mean {texts[close[0]]}?" if close else f"choose among {', '.join(sorted({*texts.values()}))}."
 

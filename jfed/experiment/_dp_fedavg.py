@@ -34,8 +34,8 @@ def _check(sampler: Any) -> None:
     if sampler is not _poisson:
         raise ValueError(
             "dp_fedavg(sampler=...): DP-FedAvg calibrates its noise for its own Poisson sampling, so it cannot use "
-            "another sampler. Give `sampler` or `cohorts` to the other methods only, or use fedavg with "
-            "summed_as=privacy.gaussian(...)."
+            "another sampler. Give `sampler`, `cohorts` or `privacy` to the other methods only, or use fedavg "
+            "with summed_as=privacy.gaussian(...)."
         )
 
 

@@ -137,7 +137,7 @@ def test_what_a_codec_cannot_code_is_an_error_that_says_how():
     jpeg = image_codec("jpeg", quality=75)
     for images, message in (
         (np.zeros((2, 28 * 28)), "reshape them"),
-        (np.zeros((2, 8, 8, 4)), "of 1, 3 channels"),
+        (np.zeros((2, 8, 8, 4)), "with 1 or 3 channels"),
         (np.zeros((2, 8, 8), np.int32), "must be uint8, or floats"),
         (np.full((2, 8, 8), 1.5), "must lie in .0, 1."),
         (np.full((2, 8, 8), np.nan), "must lie in .0, 1."),

@@ -152,7 +152,7 @@ BAD = {
     "wraps": (lambda: population(np.array([2**40]), [1]), "int64 values beyond int32"),
     "strings": (lambda: population(np.array(["a"]), [1]), "not numbers; encode"),
     "no leaves": (lambda: population({}, [1]), "a tree of arrays"),
-    "scalar": (lambda: population({"x": 1.0}, [1]), "a tree of arrays"),
+    "scalar": (lambda: population({"x": 1.0}, [1]), "is a single number"),
     "sum": (lambda: population(np.ones(3), [1, 1]), "sizes sum to 2 but there are 3 rows"),
     "negative": (lambda: population(np.ones(3), [4, -1]), "client 1 has -1 rows"),
     "no clients": (lambda: population(np.ones(0), np.ones(0, int)), "size must be integers"),

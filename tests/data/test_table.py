@@ -378,3 +378,9 @@ def test_the_usual_missing_words_are_refused_beside_rules_that_have_others(tmp_p
 def test_a_column_with_a_very_long_name_can_be_left_out(tmp_path):
     name = "question " * 2000 + "1"
     assert table(tmp_path, CLEAN.replace("sugar", name), leave_out=[name]).names == {"x": ["age"]}
+
+
+def test_the_label_cannot_be_left_out(tmp_path):
+    (tmp_path / "rows.csv").write_text("a,y\n1,0\n2,1\n")
+    with pytest.raises(ValueError, match="'y' is the label column"):
+        data.read_table(tmp_path / "rows.csv", label="y", leave_out="y")

@@ -30,7 +30,7 @@ def test_nodes_train_on_the_window_of_the_round():
         return method.params(method.round(method.init(ZERO), sampler(population, KEY, 2), KEY)[0])
 
     assert trained(deploy.population(nodes, ROWS)) == trained(simulated) == (2 + 5) / 2
-    with pytest.warns(UserWarning, match="sample from deploy.population"):
+    with pytest.warns(UserWarning, match="the population from deploy.population"):
         assert trained(simulated._replace(start=simulated.start[::-1])) == (0 + 3) / 2
 
 

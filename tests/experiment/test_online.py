@@ -235,7 +235,7 @@ def test_user_level_privacy_covers_the_model_and_says_that_it_leaves_out_the_sco
         ({"train": FRAME.drop(columns="when"), "time": ...}, "counts the rows in a period"),
         ({"online": "0.1s"}, "the limit is 1,000,000"),
         ({"history": DAYS}, "none is left to test on"),
-        ({"history": 0, "standardise": True}, "no example from which to take mean"),
+        ({"history": 0, "standardise": True}, "but these have no example"),
         ({"history": 0, "train": with_words(FRAME)}, "whose encoding must come from earlier rows"),
         ({"rounds": 2}, "train on the history, and test nothing"),
         ({"test": 0.2}, "Leave test out"),

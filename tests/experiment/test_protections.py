@@ -139,6 +139,7 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         ("fedavg", {"privacy": "local:8", "aggregator": "fltrust"}, "trains on examples of the clients"),
         ("ad_psgd", {"privacy": "example:8", "cohort": ...}, "more often than can be accounted"),
         ("dp_fedavg:delta=1e-5", {"first": 2}, "Give privacy=central:8"),
+        ("dp_fedavg:delta=1e-5", {"privacy": "central:8"}, "adds its own noise"),
         ("fedbuff:concurrency=4,buffer=2", {"secure_sum": 3}, "buffer=3"),
         ("fedbuff:concurrency=4,buffer=2", {"deadline": 1, "duration": availability.exponential(1.0)}, "duration"),
         ("fedavg", {"audit": 100}, "runs without that option"),

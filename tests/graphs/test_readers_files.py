@@ -74,7 +74,7 @@ def test_edges_follow_their_nodes_when_these_are_sorted_by_graph(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "edges, message", [("1, 2\n1, 3", "joins two"), ("0, 1", "count from 1"), ("1, 2\n3", "TOY_A")]
+    "edges, message", [("1, 2\n1, 3", "joins two"), ("0, 1", "Number the nodes from 1"), ("1, 2\n3", "TOY_A")]
 )
 def test_wrong_tu_edges_are_refused(tmp_path, edges, message):
     with pytest.raises(ValueError, match=message):

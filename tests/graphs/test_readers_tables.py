@@ -94,7 +94,7 @@ def test_ids_with_spaces_need_another_separator(read):
         ({"nodes": ",key,topic\n1,2,a\n2,3,b\n3,1,a"}, "may contain the ids"),
         ({"part": "age"}, "write train"),
         ({"task": "regression"}, "has text such as"),
-        ({"like": 1}, "does not apply"),
+        ({"like": 1}, "no option like="),
     ],
 )
 def test_what_needs_a_guess_is_refused(read, changes, message):

@@ -45,7 +45,7 @@ def test_a_matrix_is_split_by_its_other_axis_if_rows_with_one_scale_would_part()
     assert _sharding.spec_of("block_0/mlp_out/kernel", (192, 64), 4, group=64) == jax.P(None, "model")
     with pytest.warns(UserWarning, match="5 devices divide no axis"):
         assert _sharding.spec_of("block_0/query/kernel", (192, 64), 5) == jax.P()
-    with pytest.raises(ValueError, match="an axis 'model'"):
+    with pytest.raises(ValueError, match="an axis named 'model'"):
         models.pretrained(tiny_models.FOLDER / "llama", mesh=mesh.make())
 
 

@@ -136,6 +136,11 @@ def _check_options(cell: Cell) -> None:
         return
     budget = cell.private.budget
     needs = {"local": "uplink", "example": "work"}.get(budget.kind, "summed_as")
+    if needs == "summed_as" and _by_name.rests_on(cell.declared, dp_fedavg):
+        raise ValueError(
+            f"compare(privacy={str(budget)!r}): {cell.label} adds its own noise, by its argument `epsilon`. "
+            f"Write dp_fedavg:epsilon={budget.epsilon:g},privacy=none, or give the budget to the method fedavg."
+        )
     if exposed := cell.workload.exposes or (budget.kind != "example" and cell.workload.exposes_clients):
         raise ValueError(f"compare(privacy={str(budget)!r}): {exposed}")
     if cell.threat is not None and cell.threat.root is not None:

@@ -119,8 +119,8 @@ def first_examples(train: Any) -> Any:
         )
     if train is None:
         raise ValueError(
-            "compare(train=None): there is nothing to train on. Give examples, or the name of a data set such as "
-            "'mnist'."
+            "compare(train=None): there is nothing to train on. As the argument `train`, give examples or the name "
+            "of a data set such as 'mnist'."
         )
     if not callable(train):
         return train
