@@ -260,6 +260,6 @@ def test_every_function_that_takes_a_mesh_has_a_row():
     assert takers == set(" ".join(USES).split())
 
 
-def test_a_model_that_is_not_layered_is_refused_with_the_way_to_split_it():
-    with pytest.raises(ValueError, match="Layered.*on_mesh"):
+def test_a_model_that_is_not_layered_is_refused_with_another_way_to_predict():
+    with pytest.raises(ValueError, match="Layered.*model.apply"):
         parallel.predict_on_mesh(models.mlp(4, 2), mesh=mesh.make(1, ["data"]))

@@ -50,7 +50,7 @@ def dense_head(model: AnyModel, params: Tree) -> DenseHead:
         shapes = _validate.shown({path: x.shape for path, x in leaves.items()})
         fix = "Use a model whose head is a single dense layer, or name that layer with head= when you convert a module"
         if isinstance(model, Part):
-            fix = "Use a model whose head is a single dense layer, and select that layer with trains=, not with at="
+            fix = "Train the last dense layer in full and adapt only others, as in lora(..., at=OTHERS, trains=HEAD)"
         raise ValueError(
             "dense_head(model): the head must be one matrix [features, classes] and an optional bias, but its "
             f"trainable parameters are {shapes}. {fix}."

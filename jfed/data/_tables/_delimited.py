@@ -223,8 +223,9 @@ def _check_row(file: TextFile, row: Row, least: int, most: int) -> None:
         fix = "Put quotation marks around values that contain the separator, or delete the line"
         if len(row.cells) < least:
             fix = "Add the missing cells, or delete the line"
-        if row.line == 1:  # the file has no header
-            fix = "Give column_names= one name for each column of the file, or correct this line"
+        has_header = file.start > 1
+        if not has_header:
+            fix = "Give all rows the same number of cells, and column_names=, if you use it, one name for each"
         if file.quoted and '"' in row.lines[0]:
             fix += f". If the quotation marks are the cause, {_quoting.FIX}"
         if _is_cut_by_return(file, row):
@@ -232,8 +233,8 @@ def _check_row(file: TextFile, row: Row, least: int, most: int) -> None:
                 "A lone carriage return (\\r, ^M) cuts this row in two, so remove that character or put its "
                 "cell in quotation marks"
             )
-        start = row.lines[0].strip()[:30]
-        expected = f"the header has {least}" if file.start > 1 else f"each row should have {least}"
+        start = row.lines[0].strip()[:30].replace("\t", " ")
+        expected = f"the header has {least}" if has_header else f"another row or column_names= has {least}"
         raise ValueError(
             f"{where}: it has {len(row.cells)} cells, but {expected} (the row starts with {start!r}). {fix}."
         )

@@ -347,8 +347,8 @@ def mask_keys_left(
         if len(given) < server.threshold:
             raise ValueError(
                 f"secure aggregation: {len(given)} neighbours of client {number} sent shares of its {what}, and "
-                f"{server.threshold} are needed; too many clients dropped out to unmask the sum. Repeat the round, or "
-                "plan for a higher `dropout`."
+                f"{server.threshold} are needed; too many clients dropped out to unmask the sum. Let the protocol "
+                "tolerate more, as in privacy.secure_sum(dropout=0.3) or secagg.plan(..., dropout=0.3)."
             )
         return secrets.join(dict(list(given.items())[: server.threshold]))
 

@@ -55,7 +55,12 @@ def read(
     from jfed.data._tables import _sites
 
     own = with_columns({name: x for name, x in options.items() if name != "task"})
-    if odd := own.keys() & {"node", "ends", "part"}:
+    if "part" in own:
+        raise ValueError(
+            "compare(part=...): a column can mark the test rows only in a table of a graph's nodes or of image labels. "
+            "Put the test rows into a file of their own and give it as `test`, or, for a graph, give `edges` too."
+        )
+    if odd := own.keys() & {"node", "ends"}:
         raise ValueError(
             f"compare({min(odd)}=...): this option applies only to a table of a graph's nodes. Give the table of edges "
             f"as `edges` too, or leave out {min(odd)}."
