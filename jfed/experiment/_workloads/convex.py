@@ -130,6 +130,11 @@ def workload(request: Request) -> Convex:
     for name in _DECIDED:
         if options.get(name) is not None or (name == "metrics" and request.named_metrics is not None):
             raise ValueError(f"compare({name}=...): {_FIXED}")
+    if options.get("parties") is not None:
+        raise ValueError(
+            "compare(problem=...): a convex problem cannot be divided among parties. Leave out `problem`, and give a "
+            "model such as mlp:64."
+        )
     inputs = "problem", options["train"], *map(options.get, _OF_PROBLEM)
     problem, moments = request.memo.once(inputs, lambda: _problem(options, request.data))
     measured = jax.jit(problem.evaluate)

@@ -73,11 +73,6 @@ def _with_parties(plan: Blueprint, request: Request) -> Blueprint:
     options = {name: x for name, x in request.options.items() if name in parties.OPTIONS}
     if all(x is None for x in options.values()):
         return plan
-    if plan.name is None and request.options.get("problem") is not None:
-        raise ValueError(
-            "compare(problem=...): a convex problem cannot be divided among parties. Leave out `problem`, and give a "
-            "model such as mlp:64."
-        )
     if plan.name is None:
         raise ValueError(
             "compare(model): each party needs a network of its own size, so the model must be given by name. Give a "
