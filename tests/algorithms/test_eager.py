@@ -235,7 +235,7 @@ def test_an_exception_names_client_and_round_and_begins_in_the_users_code():
 @pytest.mark.parametrize(
     ("client", "work", "match"),
     [
-        (plain, privacy.private_examples(WORK, clip=1, noise=1, batch_size=BATCH), "DP-SGD clips.*privacy=central:8"),
+        (plain, privacy.private_examples(WORK, clip=1, noise=1, batch_size=BATCH), "DP-SGD clips.*privacy=local:8"),
         (plain, poisoning.malicious(WORK, BAD, poisoning.Attack(gradient=lambda g, _: g)), "needs the gradients"),
         (Stale, WORK, "only its constructor takes `weights`.*a method `fit` with the argument `weights`"),
         (lambda model: model, WORK, "`model` is not a name .* among weights, dataset"),
