@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from helpers.cases import cases
-from helpers.small_comparisons import cells_of
+from helpers.small_comparisons import caption_of, cells_of
 
 from jfed import algorithms, clients, data, mesh, messages, models, run
 
@@ -264,3 +264,11 @@ def test_a_wrong_time_that_leaves_most_periods_empty_is_warned_of():
 def test_a_feature_that_the_history_cannot_scale_is_named(early):
     with pytest.raises(messages.DoubtfulData, match="the feature 'c' later reaches"):
         planned(train=FRAME.assign(c=np.where(DAY < 2, early, 1000 * X[:, 0])))
+
+
+@pytest.mark.parametrize(
+    "metric, result", [("rmse", "covers all tested examples."), ("recent_rmse", "is that of the last round.")]
+)
+def test_the_caption_names_a_linear_regression_and_the_examples_of_a_result(metric, result):
+    text = caption_of([planned()], metric=metric)
+    assert "Model: linear regression," in text and f"A result {result}" in text

@@ -49,9 +49,10 @@ class Examples(Workload):
         return dataclasses.replace(self, **_with_model(self.request, self.blueprint._replace(**fields), self.task))
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
-        """Adds how the inputs are scaled, and the accuracy of a guess, for `report/_chance`."""
+        """Adds the task, how the inputs are scaled, and the accuracy of a guess, for `report/_chance`."""
         scaling = "scaled to lie between -1 and 1" if self.request.symmetric_pixels else "standardised by channel"
         own = {"standardised": scaling if self.blueprint.inputs else "", "chance": self._chance}
+        own |= {"task": "regression"} if self.task.is_regression else {}
         own |= {} if self._parties is None else {"parties": self._parties.caption()}
         return super().caption(facts, outline) | own
 

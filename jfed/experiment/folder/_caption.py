@@ -134,7 +134,7 @@ def sentences(
     has_namesakes = len({_words.of("model", name) for name in models}) < len(models)  # such as a.py:net and b.py:net
     in_words = functools.partial(_in_words, metric=metric, data_sets=data_sets, keeps_model=has_namesakes)
     known = _with_cohorts([plan._replace(facts=in_words(plan.facts)) for plan in plans if plan.facts])
-    known = _without_clients(known)
+    known = _with_linear_regression(_without_clients(known))
     seeds = each([(plan, str(plan.seeds)) for plan in plans], plans)
     found = [("One seed." if seeds == "1" else f"Mean and standard deviation over {seeds} seeds.", _captions.FIRST)]
 
@@ -147,6 +147,8 @@ def sentences(
         result = "A result is that of the round that is best[ on {validated}][; rounds between evaluations: {every}]."
     elif kind == "best":
         result = "A result is that of the best round, chosen on the test data[; rounds between evaluations: {every}]."
+    elif last == 1 and any("online" in plan.facts for plan in plans) and not metric.startswith("recent_"):
+        result = "A result covers all tested examples."
     elif last == 1:
         result = "A result is that of the last round."
     else:
@@ -202,6 +204,14 @@ def _without_clients(plans: list[Plan]) -> list[Plan]:
     if any("parties" in plan.facts for plan in plans) and all("pooled" in plan.facts for plan in plans):
         return [plan._replace(facts=plan.facts | {"clients": "", "partition": ""}) for plan in plans]
     return plans
+
+
+def _with_linear_regression(plans: list[Plan]) -> list[Plan]:
+    """Names `logistic_regression` as a paper does where the task is a regression: its one dense layer is linear."""
+    if not any(plan.facts.get("task") == "regression" for plan in plans):  # cells of earlier releases do not say it
+        return plans
+    names = [re.sub("^logistic regression,", "linear regression,", plan.facts.get("model", "")) for plan in plans]
+    return [plan._replace(facts=plan.facts | {"model": name}) for plan, name in zip(plans, names, strict=True)]
 
 
 def _with_cohorts(plans: list[Plan]) -> list[Plan]:
