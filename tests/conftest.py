@@ -42,6 +42,7 @@ collect_ignore = ["accelerators.py", "drawn_rounds.py"]  # scripts that set thei
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
+NEARLY_ALL = 50_000  # slow cases then drop even the programs that they share
 
 
 @pytest.fixture
@@ -191,7 +192,12 @@ def mappings():
 
 def pytest_runtest_teardown(item, nextitem):
     """Drops compiled programs when they hold many memory mappings, which Linux limits."""
-    if nextitem is None or (item.path, group_of(item)) == (nextitem.path, group_of(nextitem)):
+    if nextitem is None:
         return
-    if mappings() >= (MANY_WITH_SLOW_CASES if runs_slow_cases(item.config) else MANY):
+    shares_programs = (item.path, group_of(item)) == (nextitem.path, group_of(nextitem))
+    if runs_slow_cases(item.config):
+        is_full = mappings() >= (NEARLY_ALL if shares_programs else MANY_WITH_SLOW_CASES)
+    else:
+        is_full = not shares_programs and mappings() >= MANY
+    if is_full:
         jax.clear_caches()
