@@ -7,7 +7,7 @@ seventh of its uploads.
 Source: progressive validation, by Blum, Kalai and Langford 1999: each day's flights are tested on before any model
 trains on them. The data are a tenth of the flights of 2013, from the US Bureau of Transportation Statistics.
 
-Command: python -m jfed online_learning  # two minutes on two CPU cores
+Command: python -m jfed online_learning  # a minute on two CPU cores
 
 Expected: a root mean squared error of about 11 minutes for FedAvg, and 17 for the frozen model.
 """

@@ -211,7 +211,7 @@ def read_images(
     for_files = {"layout": layout, "labels": labels, "part": part, "masks": masks}
 
     if not is_loaded and pfllib.is_pfllib(path):
-        others = {"image": image, "label": label, "client": client, "bits": bits, **for_masks}
+        others: dict[str, Any] = {"image": image, "label": label, "client": client, "bits": bits, **for_masks}
         _sources.refuse(path, "PFLlib's files", **for_files, **parts._asdict(), **others)
         return _of_pfllib(path, side, channels)
     if is_loaded or _hugging_face.is_saved(path):

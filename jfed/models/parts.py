@@ -406,7 +406,16 @@ def together(**parts: Part) -> Part:
 
 
 def published(where: str, model: Any, fix: str = _LOAD_ONE) -> tuple[Pretrained, Callable[[Tree], Tree]]:
-    """The published model that `model` is or is a part of, and a function from the params of `model` to its own."""
+    """Finds the pretrained transformer that a model is, or is a PEFT module of.
+
+    Args:
+      where: the name of the caller, for the error.
+      model: a pretrained transformer or a PEFT module.
+      fix: what the error advises for any other model.
+
+    Returns:
+      The transformer, and a function from the params of `model` to those of the transformer.
+    """
     if isinstance(model, Part):
         return _published_model(where, model.model, fix), lambda params: model.into(model.frozen, params)
     return _published_model(where, model, fix), lambda params: params

@@ -117,11 +117,11 @@ def private_examples(
             own = batch(0)
             _linked.check_apart("private_examples", own.examples)
             if not _remade.is_whole_batch(own, batch_size):
-                size = _marks.of(work.steps).local_steps.batch_size  # a Poisson batch has more rows than this
-                size = size if size and _remade.is_whole_batch(own, size) else own.real.shape[0]
+                declared = _marks.of(work.steps).local_steps.batch_size  # a Poisson batch has more rows than this
+                of_work = declared if declared and _remade.is_whole_batch(own, declared) else own.real.shape[0]
                 raise ValueError(
-                    f"private_examples(batch_size={batch_size}): the work's batches have {size} examples. "
-                    f"Pass batch_size={size}."
+                    f"private_examples(batch_size={batch_size}): the work's batches have {of_work} examples. "
+                    f"Pass batch_size={of_work}."
                 )
             is_probed = not tree.has_running(params) and not _remade.is_for_single_examples(gradient)
             if is_probed and influence_each_other(functools.partial(together, shared), params, own.examples, own.key):

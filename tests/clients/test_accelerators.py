@@ -267,7 +267,7 @@ def test_the_printed_client_map_trains_the_same_model_on_all_devices(capsys):
 
     cores._say_how_to_use.cache_clear()
     on_one = trained(None)
-    on_all = trained(eval(capsys.readouterr().err.partition("give client_map=")[2], {"jfed": jfed}))
+    on_all = trained(eval(capsys.readouterr().err.partition("them, pass client_map=")[2], {"jfed": jfed}))
     assert len(on_all.devices()) == 8
     np.testing.assert_allclose([on_one, on_all], trained(vectorised(max_steps=15)), rtol=1e-5)
 
