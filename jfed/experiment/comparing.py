@@ -35,6 +35,7 @@ from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _regi
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report import _doubts
+from jfed.report._orders import OF_ATTACKS  # noqa: F401  programs import it from here
 from jfed.run.client_state import parsed
 
 
