@@ -45,7 +45,10 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "helpers/diloco_methods.py": ["parallel/seldom eight_devices_train"],
     "peer_methods.py": ["gossip/common"],
     "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
-    "released/": ["released released_names finished_runs[two_seeds finished_runs[objects finished_runs[subroutine"],
+    "released/": [
+        "released released_names finished_runs[two_seeds finished_runs[objects finished_runs[subroutine",
+        "python_versions",
+    ],
 }
 
 PACKAGES = {  # besides the laws

@@ -29,6 +29,7 @@ LIBRARIES = ("jfed", "jax", "optax", "flax")
 _OF_PYTHON = Path(sysconfig.get_path("stdlib"))
 _OF_JFED = Path(__file__).parents[1]
 _OF_PACKAGES = {"site-packages", "dist-packages"}
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 _LEAVES = str | bytes | int | float | jax.Array | np.ndarray | np.generic | None
 
 Read = list[tuple[str, Any]]
@@ -168,11 +169,11 @@ def _paths(code: types.CodeType, package: str | None) -> Iterator[list[Any]]:
         if first.opname == "IMPORT_NAME" and package:  # its level is loaded two steps earlier
             path[1] = importlib.util.resolve_name("." * steps[place - 2].argval + first.argval, package)
         while len(rest) > 1:
-            if (rest[0].argval, rest[1].opname) == ("get", "LOAD_CONST"):
+            if rest[0].argval == "get" and rest[1].opname in _CONSTANTS:
                 path, rest = [*path, rest[1].argval], []
-            elif rest[0].opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            elif rest[0].opname == "LOAD_ATTR":
                 path, rest = [*path, rest[0].argval], rest[1:]
-            elif (rest[0].opname, rest[1].opname) == ("LOAD_CONST", "BINARY_SUBSCR"):
+            elif rest[0].opname in _CONSTANTS and _is_subscript(rest[0].argval, rest[1]):
                 path, rest = [*path, rest[0].argval], rest[2:]
             else:
                 break
@@ -180,6 +181,12 @@ def _paths(code: types.CodeType, package: str | None) -> Iterator[list[Any]]:
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from _paths(constant, package)
+
+
+def _is_subscript(key: Any, step: dis.Instruction) -> bool:
+    """Whether a step takes the entry of a constant key. Slices, which are constants from Python 3.14, are not keys."""
+    is_subscript = step.opname == "BINARY_SUBSCR" or (step.opname, step.argrepr) == ("BINARY_OP", "[]")
+    return is_subscript and not any(isinstance(x, slice) for x in (key if isinstance(key, tuple) else [key]))
 
 
 def words_in(code: types.CodeType) -> Iterator[str]:

@@ -7,6 +7,7 @@ import types
 from typing import Any
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_WITHOUT_EFFECT = ("annotation", "returns", "is_lazy")  # Python 3.15 adds the last, but a function has no lazy imports
 
 
 def of(code: types.CodeType) -> str:
@@ -44,7 +45,7 @@ def _outline(node: Any) -> Any:
         return repr(node.value)
     if not isinstance(node, ast.AST):
         return node
-    fields = [(name, _outline(part)) for name, part in ast.iter_fields(node) if name not in ("annotation", "returns")]
+    fields = [(name, _outline(part)) for name, part in ast.iter_fields(node) if name not in _WITHOUT_EFFECT]
     return [type(node).__name__, *((name, part) for name, part in fields if part not in (None, []))]
 
 
