@@ -6,11 +6,11 @@ repos:
         name: ruff check
         entry: ruff check --force-exclude
         language: python
-        additional_dependencies: [ruff==0.17.7]
+        additional_dependencies: [ruff==0.17.9]
         types: [python]
       - id: ruff-format
         name: ruff format
         entry: ruff format --force-exclude
         language: python
-        additional_dependencies: [ruff==0.17.7]
+        additional_dependencies: [ruff==0.17.9]
         types: [python]

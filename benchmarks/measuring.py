@@ -9,14 +9,12 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
-Name = TypeVar("Name")
 
-
-def in_turns(runs: Mapping[Name, Callable[[], Any]], turns: int) -> dict[Name, list[float]]:
+def in_turns[Name](runs: Mapping[Name, Callable[[], Any]], turns: int) -> dict[Name, list[float]]:
     """Seconds of each run in every turn, after a turn that compiles.
 
     Since runs take turns, a drift of the machine's speed affects all of them.

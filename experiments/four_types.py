@@ -323,7 +323,7 @@ def distributed(config: Config, task: Task, key: jax.Array) -> dict[str, tuple]:
     examples = np.append(np.full(n, float(b)), 0.0)
     by_server = count.all_reduce(dedicated_servers_all_reduce, n + 1, params)
     by_ring = count.all_reduce(ring_all_reduce, n, params)
-    by_ring = by_ring._replace(sent=np.append(by_ring.sent, 0), received=np.append(by_ring.received, 0))
+    by_ring = by_ring._replace(sent=np.append(by_ring.sent, [0]), received=np.append(by_ring.received, [0]))
     points = [initial_point(task, params)]
     state, every = method.init(params), config.steps_every
     for moment in run.iterate(method, shares, task.population, state, train_key, rounds=config.steps, every=every):
@@ -373,7 +373,7 @@ def collaborative(name: str, graph: topology.Topology) -> Callable:
         sampler = sampling.full(steps=work.steps)
         init_key, train_key = jax.random.split(key)
         params = task.model.init(init_key)
-        examples = np.append(config.epochs * sizes, 0.0)
+        examples = np.append(config.epochs * sizes, [0.0])
         test = place(task.test)
         points = [initial_point(task, params)]
         start = place((method.init(params), train_key))

@@ -6,12 +6,10 @@ They use IPython's protocol, `_repr_html_` and its relatives, and do not import 
 import html
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 Bundle = tuple[dict[str, Any], dict[str, Any]]
 """The data and the metadata of an output, each by MIME type."""
-
-_Class = TypeVar("_Class", bound=type)
 
 
 class Text(str):
@@ -68,7 +66,7 @@ def table(title: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> str
     return without_formulas(f"{paragraph(title)}<table><thead>{line(head, 'th')}</thead><tbody>{body}</tbody></table>")
 
 
-def as_printed(kind: _Class) -> _Class:
+def as_printed[Class: type](kind: Class) -> Class:
     """Lets a notebook show the instances of a class by their `__str__`, and not by their fields."""
 
     def bundle(self: Any, **_: Any) -> dict[str, str]:
@@ -80,7 +78,7 @@ def as_printed(kind: _Class) -> _Class:
     return kind
 
 
-class File(type(Path())):  # type: ignore[misc]  # before Python 3.12, only a concrete path has subclasses
+class File(Path):
     """A `Path` that a notebook shows by its content. A path that is derived from it has none."""
 
     _content: Callable[[], Bundle] | None = None

@@ -10,9 +10,8 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _ATTRIBUTE = "_jfed_marks"
 
 
@@ -108,18 +107,18 @@ def of(function: Any) -> Marks:
     )
 
 
-def add(function: _Function, **marks: Any) -> _Function:
+def add[Function: Callable[..., Any]](function: Function, **marks: Any) -> Function:
     """Declares fields of `Marks` for a function, and returns it."""
     setattr(function, _ATTRIBUTE, dataclasses.replace(of(function), owner=_Owner(function), **marks))
     return function
 
 
-def carry(inner: Callable, wrapper: _Function, *names: str) -> _Function:
+def carry[Function: Callable[..., Any]](inner: Callable, wrapper: Function, *names: str) -> Function:
     """Gives a wrapper those marks of the function inside it that it keeps true, and returns the wrapper."""
     return add(wrapper, **{name: getattr(of(inner), name) for name in names})
 
 
-def in_place_of(inner: Callable, wrapper: _Function) -> _Function:
+def in_place_of[Function: Callable[..., Any]](inner: Callable, wrapper: Function) -> Function:
     """Declares that a wrapper computes the same as the function inside it, so all marks hold; returns the wrapper."""
     marks = of(inner)
     setattr(
@@ -128,7 +127,7 @@ def in_place_of(inner: Callable, wrapper: _Function) -> _Function:
     return wrapper
 
 
-def with_signature(inner: Callable, wrapper: _Function) -> _Function:
+def with_signature[Function: Callable[..., Any]](inner: Callable, wrapper: Function) -> Function:
     """Like `in_place_of`, for the decorator of a public function, whose name, text and defaults tools may read."""
     functools.update_wrapper(wrapper, inner, (*functools.WRAPPER_ASSIGNMENTS, "__defaults__", "__kwdefaults__"))
     vars(wrapper)["__signature__"] = inspect.signature(inner)

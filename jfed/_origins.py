@@ -7,11 +7,10 @@ import functools
 import inspect
 import operator
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from jfed import _marks
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _is_inside = contextvars.ContextVar("is_inside", default=False)
 _listeners: contextvars.ContextVar[tuple[set[str], ...]] = contextvars.ContextVar("listeners", default=())
 
@@ -26,7 +25,7 @@ class Origin(NamedTuple):
     factories: frozenset[str]  # the public names of this factory and of those that it has called
 
 
-def recorded(factory: _Function) -> _Function:
+def recorded[Function: Callable[..., Any]](factory: Function) -> Function:
     """Marks the functions that a public factory makes with its call; the factories that it calls are not recorded."""
 
     def make(*args: Any, **kwargs: Any) -> Any:
@@ -48,7 +47,7 @@ def recorded(factory: _Function) -> _Function:
             _marks.add(function, origin=origin)
         return result
 
-    return cast(_Function, _marks.with_signature(factory, make))
+    return cast(Function, _marks.with_signature(factory, make))
 
 
 @contextlib.contextmanager

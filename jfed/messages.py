@@ -19,7 +19,7 @@ import sys
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import jax
 
@@ -40,8 +40,6 @@ __all__ = [
     "SlowOrLarge",
     "strict",
 ]
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class JfedWarning(UserWarning):
@@ -162,7 +160,7 @@ def unheard() -> Iterator[None]:
         _listeners[:0] = listeners
 
 
-def passes_doubts_on(function: _Function) -> _Function:
+def passes_doubts_on[Function: Callable[..., Any]](function: Function) -> Function:
     """Lets the arrays that a function returns keep its doubts, and those of its arguments, for a later run."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -174,7 +172,7 @@ def passes_doubts_on(function: _Function) -> _Function:
                 weakref.finalize(array, _of_arrays.pop, id(array), None)
         return result
 
-    return cast(_Function, _marks.with_signature(function, call))
+    return cast(Function, _marks.with_signature(function, call))
 
 
 def doubts_of(tree: Any) -> list[Doubt]:

@@ -63,7 +63,7 @@ def test_draws_depend_on_key_and_client_alone_and_only_lower_steps_and_weights(n
     jax.tree.map(lambda a, b: np.testing.assert_array_equal(a, b[:, ::-1]), forth, back)  # whatever its place
     for row in (twice.steps, twice.weight):  # a client that occurs twice
         np.testing.assert_array_equal(row[:, [0, 1]], row[:, [4, 3]])
-    size = np.append(SIZES, 0)[ROWS[0]]
+    size = np.append(SIZES, [0])[ROWS[0]]
     np.testing.assert_array_equal(forth.ids, np.broadcast_to(ROWS[0], forth.ids.shape))
     np.testing.assert_array_equal(forth.size, np.broadcast_to(size, forth.ids.shape))
     assert np.all((forth.steps <= steps(size)) & (forth.steps >= 0)) and np.any(forth.steps != steps(size))

@@ -165,14 +165,7 @@ def test_arrays_of_any_type_come_back_and_other_bytes_are_an_error():
             _transport.unpacked(wrong)
 
 
-def test_keys_that_are_short_or_no_bytes_or_cannot_be_proved_are_refused(monkeypatch):
+def test_keys_that_are_short_or_no_bytes_are_refused():
     for key, message in ((b"short", r"f\(authkey of 5 bytes\): .* length at least 16"), ("text", "of type str")):
         with pytest.raises(ValueError, match=message):
             _transport.check_key("f", key, 16)
-
-    def refuse(*_):
-        raise ValueError("[digital envelope routines] unsupported")
-
-    monkeypatch.setattr("hmac.new", refuse)
-    with pytest.raises(ValueError, match="this machine refuses .* Use Python 3.12 or newer"):
-        _transport.check_key("f", KEY, 1)

@@ -98,7 +98,9 @@ def test_xla_updates_what_a_loop_carries_in_place():
         text = jax.jit(train).lower(kernels).compile().as_text()
         return len(re.findall(r"f32\[48,56\]\S* copy\(", text))
 
-    assert copies(after) < copies(lambda x, tree: x)  # if not, `after` has no use any more
+    assert copies(after) == 1  # of the argument, before the loop
+    if jax.__version_info__ < (0, 12, 2):  # later versions need no help here
+        assert copies(lambda x, tree: x) > 1
 
 
 def test_a_sum_of_squares_by_quarters_misses_no_number():

@@ -19,9 +19,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.11
-            3.12
             3.13
+            3.14
+            3.15
       - run: .ci/run
         env:
           CI_BASE: ${{ github.event.pull_request.base.sha }}  # empty for a push, whose change is its recent commits
@@ -33,7 +33,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: pip install -e ".[test]" -c .ci/pinned.txt
       - run: python -m pytest -n 2 --every-case tests/test_guides.py tests/test_readme.py tests/test_manual_commands.py
 
@@ -44,7 +44,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install -e ".[docs]"
       - run: python docs/site.py --out site
       - uses: actions/upload-artifact@v5

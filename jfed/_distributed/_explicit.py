@@ -8,7 +8,7 @@ A user's function that is written for explicit axes cannot be traced so, and kee
 import contextlib
 import functools
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -17,8 +17,6 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionS
 from jfed import _marks, _validate
 from jfed._jax import compatibility, programs
 from jfed.core import Tree
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _GIVEN: dict[AbstractMesh, Mesh] = {}
 """The explicit meshes that were given to functions of jfed. On others, a round keeps the types of the user's code."""
@@ -129,7 +127,9 @@ def called_if_needed(function: Callable, *args: Tree) -> Tree:
     return called(function, *args)
 
 
-def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Callable | None = None) -> _Function:
+def on_given_mesh[Function: Callable[..., Any]](
+    function: Function, mesh: Mesh | None = None, as_given: Callable | None = None
+) -> Function:
     """Makes a function compute with automatic axes if it is called on an explicit mesh that jfed was given.
 
     With a `mesh` it always does. In a traced program, results that mirror the first argument, such as a round's
@@ -161,7 +161,7 @@ def on_given_mesh(function: _Function, mesh: Mesh | None = None, as_given: Calla
         return _or_else(traced if is_traced else at_once, lambda: (as_given or function)(*args, **kwargs))
 
     _marks.in_place_of(function, call)
-    return cast(_Function, call)
+    return cast(Function, call)
 
 
 def _given_for(arguments: Tree) -> Any:
@@ -169,7 +169,7 @@ def _given_for(arguments: Tree) -> Any:
     return _GIVEN and _given(mesh_of(arguments))
 
 
-def takes_mesh(factory: _Function) -> _Function:
+def takes_mesh[Function: Callable[..., Any]](factory: Function) -> Function:
     """Lets a factory take a mesh with any axes, or workers on one; it returns a function, or a record of functions."""
 
     def inner(argument: Any) -> Any:
@@ -198,7 +198,7 @@ def takes_mesh(factory: _Function) -> _Function:
         return made._make(field(i) if callable(one) else one for i, one in enumerate(made))
 
     _marks.in_place_of(factory, make)
-    return cast(_Function, make)
+    return cast(Function, make)
 
 
 def relabelled(tree: Tree, mesh: Mesh) -> Tree:

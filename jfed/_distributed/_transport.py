@@ -10,13 +10,11 @@ any byte. For POSIX systems only, where SO_RCVTIMEO and SO_SNDTIMEO take two C l
 
 import contextlib
 import errno
-import hmac
 import json
 import math
 import socket
 import ssl
 import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +35,6 @@ Parts = list[bytes | memoryview]
 
 _HEADER = struct.Struct("<cxxxId")  # kind, number, value
 _LENGTH = struct.Struct("<I")
-_CHALLENGE = "md5" if sys.version_info < (3, 12) else "sha256"  # of multiprocessing.connection
 _HANDSHAKE = 10.0  # seconds
 _HELLO = 2**24  # bytes of a greeting, at most
 _ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without TLS
@@ -231,7 +228,7 @@ def join(
                 line.post(HELLO, *hello)
                 failed.pop_all()
                 return line
-        except (AuthenticationError, AssertionError):  # Python 3.11 asserts that the other side opens with a challenge
+        except AuthenticationError:
             raise ConnectionError(
                 f"{where}: the server there has another authkey. Give the server and this process the same authkey."
             ) from None
@@ -385,7 +382,7 @@ class Members:
                     return
                 line.post(REFUSED, payload=why.encode())
                 self._tell(f"process {hello.number} was turned away: {why}")
-            except (AuthenticationError, AssertionError):
+            except AuthenticationError:
                 self._tell(
                     "a process with another authkey was turned away. Give that process the same authkey as the server."
                 )
@@ -409,21 +406,13 @@ class Members:
 
 
 def check_key(where: str, authkey: bytes, least: int) -> None:
-    """Raises a `ValueError` if a key is no bytes or too short, or if this machine cannot prove it, as with FIPS."""
+    """Raises a `ValueError` if a key is no bytes or too short."""
     if not isinstance(authkey, bytes) or len(authkey) < least:
         given = f"{len(authkey)} bytes" if isinstance(authkey, bytes) else f"type {type(authkey).__name__}"
         raise ValueError(
             f"{where}(authkey of {given}): authkey must be a bytes object of length at least {least}. Make one with "
             "secrets.token_bytes(16), and give the same key to the server and to all processes that connect to it."
         )
-    try:
-        hmac.new(b"key", b"message", _CHALLENGE)
-    except ValueError:
-        raise ValueError(
-            f"{where}: this machine refuses the hash function {_CHALLENGE.upper()}, which Python "
-            f"{sys.version_info[0]}.{sys.version_info[1]} uses to verify the authkey. Use Python 3.12 or newer on all "
-            "machines."
-        ) from None
 
 
 def packed(arrays: Sequence[np.ndarray]) -> bytes:

@@ -8,7 +8,7 @@ without these types, and its program is then run with every value cast to one th
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -23,19 +23,18 @@ from jfed._programs import _dependence
 from jfed.core import Tree
 
 _Axis = str | tuple[str, ...]
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class _UsedAxisError(ValueError):
     """A part uses an axis of the map. Each part around it raises this again, so the user reads the name they called."""
 
 
-def named_on_any_types(function: _Function) -> _Function:
+def named_on_any_types[Function: Callable[..., Any]](function: Function) -> Function:
     """`on_any_types` for a public function, whose errors have its name."""
     return on_any_types(function, function.__name__)
 
 
-def on_any_types(function: _Function, where: str = "round") -> _Function:
+def on_any_types[Function: Callable[..., Any]](function: Function, where: str = "round") -> Function:
     """Lets a function run in such a `shard_map`, and on arrays that are split over explicit axes."""
 
     def applied(kwargs: dict, *args: Any) -> Tree:
@@ -47,7 +46,7 @@ def on_any_types(function: _Function, where: str = "round") -> _Function:
             return on_each_device(where, applied, kwargs, *args)
         return _explicit.called_if_needed(applied, kwargs, *args)
 
-    return cast(_Function, call)
+    return cast(Function, call)
 
 
 def on_each_device(where: str, function: Callable, *args: Any) -> Tree:

@@ -289,7 +289,7 @@ def copies_constants() -> bool:
 def command_for_flax() -> str:
     """The command that installs a flax which works with this JAX."""
     if jax.__version_info__ >= (0, 12, 2):
-        return 'pip install --upgrade flax, or if that is not enough, pip install "jax<0.12.2"'
+        return 'pip install "flax>=0.12.13"'
     if jax.__version_info__ >= (0, 11):
         return 'pip install "flax>=0.12.10"'
     return "pip install --upgrade jax flax"

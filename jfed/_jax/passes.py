@@ -7,7 +7,7 @@ them back, as `dataflow.computed` does.
 
 import operator
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 from jax.extend import source_info_util
@@ -15,8 +15,6 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 
 from jfed._jax import bodies, kernels, programs
 from jfed._jax.bodies import Call, Checkpoint, Cond, Kinds, Scan, ShardMap, While
-
-_Value = TypeVar("_Value")
 
 
 class Inlined(NamedTuple):
@@ -153,41 +151,41 @@ def as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
     return eqn.replace(primitive=call.primitive, params=call.params)
 
 
-class Analysis(Generic[_Value]):
+class Analysis[Value]:
     """What `propagate` computes for each array of a program. Repeated joins of a value must end at an equal one."""
 
     keep: Kinds = ()
     """The kinds of `bodies` that `operation` gets whole."""
 
-    def constant(self, array: Any) -> _Value:
+    def constant(self, array: Any) -> Value:
         """The value of a constant or a literal."""
         raise NotImplementedError
 
-    def operation(self, eqn: JaxprEqn, operands: list[_Value]) -> list[_Value]:
+    def operation(self, eqn: JaxprEqn, operands: list[Value]) -> list[Value]:
         """The values of the results of any operation that is not opened, also of an unknown one."""
         raise NotImplementedError
 
-    def join(self, first: _Value, second: _Value) -> _Value:
+    def join(self, first: Value, second: Value) -> Value:
         """The value of an array that may be either of two."""
         raise NotImplementedError
 
-    def decided_by(self, value: _Value, predicate: _Value) -> _Value:
+    def decided_by(self, value: Value, predicate: Value) -> Value:
         """The value of a result of a branch or a `while` loop, given that of the predicate."""
         return self.join(value, predicate)
 
-    def row_of(self, sequence: _Value) -> _Value:
+    def row_of(self, sequence: Value) -> Value:
         """The value of the row that a scan reads in a step."""
         return sequence
 
-    def stack_of(self, row: _Value) -> _Value:
+    def stack_of(self, row: Value) -> Value:
         """The value of the rows that a scan collects."""
         return row
 
 
-def propagate(program: ClosedJaxpr, operands: Sequence[_Value], analysis: Analysis[_Value]) -> list[_Value]:
+def propagate[Value](program: ClosedJaxpr, operands: Sequence[Value], analysis: Analysis[Value]) -> list[Value]:
     """The values of the results of a program, from those of its inputs; loops are followed to their fixed point."""
 
-    def rule(eqn: JaxprEqn, operands: list[_Value]) -> list[_Value]:
+    def rule(eqn: JaxprEqn, operands: list[Value]) -> list[Value]:
         holder = bodies.of(eqn)
         if isinstance(holder, analysis.keep):
             return analysis.operation(eqn, operands)
@@ -207,9 +205,9 @@ def propagate(program: ClosedJaxpr, operands: Sequence[_Value], analysis: Analys
     return programs.evaluate(program.jaxpr, values, rule, lambda literal: analysis.constant(literal.val))
 
 
-def fixed_point(
-    step: Callable[[list[_Value]], Sequence[_Value]], carry: Sequence[_Value], join: Callable[[_Value, _Value], _Value]
-) -> tuple[list[_Value], Sequence[_Value]]:
+def fixed_point[Value](
+    step: Callable[[list[Value]], Sequence[Value]], carry: Sequence[Value], join: Callable[[Value, Value], Value]
+) -> tuple[list[Value], Sequence[Value]]:
     """Finds the values of a loop's carry that hold after any number of steps.
 
     Args:
@@ -232,7 +230,7 @@ def fixed_point(
         values = joined
 
 
-def _of_branches(cond: Cond, operands: list[_Value], analysis: Analysis[_Value]) -> list[_Value]:
+def _of_branches[Value](cond: Cond, operands: list[Value], analysis: Analysis[Value]) -> list[Value]:
     index, *given = operands
     results, *others = (propagate(branch, given, analysis) for branch in cond.bodies)
     for other in others:
@@ -240,21 +238,21 @@ def _of_branches(cond: Cond, operands: list[_Value], analysis: Analysis[_Value])
     return [analysis.decided_by(value, index) for value in results]
 
 
-def _of_scan(loop: Scan, operands: list[_Value], analysis: Analysis[_Value]) -> list[_Value]:
+def _of_scan[Value](loop: Scan, operands: list[Value], analysis: Analysis[Value]) -> list[Value]:
     constants, carry, sequences = loop.parts(operands)
     rows = list(map(analysis.row_of, sequences))
 
-    def step(carry: list[_Value]) -> list[_Value]:
+    def step(carry: list[Value]) -> list[Value]:
         return propagate(loop.body, [*constants, *carry, *rows], analysis)
 
     carry, results = fixed_point(step, carry, analysis.join)
     return [*carry, *map(analysis.stack_of, results[len(carry) :])]
 
 
-def _of_while(loop: While, operands: list[_Value], analysis: Analysis[_Value]) -> list[_Value]:
+def _of_while[Value](loop: While, operands: list[Value], analysis: Analysis[Value]) -> list[Value]:
     of_test, constants, carry = loop.parts(operands)
 
-    def step(carry: list[_Value]) -> list[_Value]:
+    def step(carry: list[Value]) -> list[Value]:
         (goes_on,) = propagate(loop.test, [*of_test, *carry], analysis)
         return [analysis.decided_by(value, goes_on) for value in propagate(loop.body, [*constants, *carry], analysis)]
 

@@ -8,14 +8,13 @@ import contextlib
 import contextvars
 import functools
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
 from jfed import _cpu, _marks, _validate, messages
 from jfed._jax import compatibility
 
-_Answer = TypeVar("_Answer")
 _Answers = dict[int, tuple[Any, dict]]  # by the id of a function: the function, and what is known about it
 
 _active: contextvars.ContextVar[_Answers] = contextvars.ContextVar("fixed")
@@ -46,7 +45,7 @@ def _with(answers: _Answers) -> Iterator[None]:
         _active.reset(before)
 
 
-def once(function: Any, question: Hashable, answer: Callable[[], _Answer]) -> _Answer:
+def once[Answer](function: Any, question: Hashable, answer: Callable[[], Answer]) -> Answer:
     """Calls `answer`, unless the function is fixed and the question was asked before; its doubts are raised again."""
     if id(function) not in _active.get({}):
         return answer()

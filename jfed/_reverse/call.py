@@ -7,7 +7,7 @@ that it needs and that are small: so clients train once more, and not twice.
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 from jax.custom_derivatives import SymbolicZero
@@ -22,8 +22,6 @@ from jfed._reverse import linear, mending, opening, reads
 from jfed._reverse.linear import chosen, replaced
 from jfed._reverse.loops import Loop
 from jfed.core import Tree
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _KEPT = 2  # times the bytes of a call's results, up to which those of a part are kept
 
@@ -46,14 +44,14 @@ def call(function: Callable[[], Tree]) -> Tree:
         return programs.computed_by(bound, function)
 
 
-def calling(function: _Function) -> _Function:
+def calling[Function: Callable[..., Any]](function: Function) -> Function:
     """The same function, whose calls are those of `call`."""
 
     @functools.wraps(function)
     def calling_fn(*args: Any, **kwargs: Any) -> Tree:
         return call(lambda: function(*map(_entered, args), **{name: _entered(x) for name, x in kwargs.items()}))
 
-    return cast(_Function, _marks.in_place_of(function, calling_fn))
+    return cast(Function, _marks.in_place_of(function, calling_fn))
 
 
 def _entered(argument: Any) -> Any:

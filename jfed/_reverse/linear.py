@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -12,8 +12,6 @@ from jax.extend.core import ClosedJaxpr, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed._jax import compatibility, operations
-
-_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -40,7 +38,7 @@ def applied(linear: Linear, residuals: Sequence, tangents: Sequence) -> list[jax
     return primitive.bind(*residuals, *tangents, linear=linear)
 
 
-def chosen(values: Sequence[_T], flags: Sequence[bool]) -> list[_T]:
+def chosen[T](values: Sequence[T], flags: Sequence[bool]) -> list[T]:
     """The values whose flags are set."""
     return [x for x, yes in zip(values, flags, strict=True) if yes]
 

@@ -9,7 +9,7 @@ whose tracers may come from it through a user's loop. A gradient for an optimize
 import functools
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 
@@ -17,8 +17,6 @@ from jfed import _marks
 from jfed._jax import compatibility
 from jfed._reverse.call import calling
 from jfed.core import Tree
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()
 _around_rounds: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -35,7 +33,7 @@ def as_trained(results: Tree) -> Tree:
     return results
 
 
-def exact_after_training(function: _Function) -> _Function:
+def exact_after_training[Function: Callable[..., Any]](function: Function) -> Function:
     """The same part of a model, which goes through `call` if an argument holds a result of training."""
 
     @functools.wraps(function)
@@ -44,7 +42,7 @@ def exact_after_training(function: _Function) -> _Function:
             return calling(function)(*args, **kwargs)
         return function(*args, **kwargs)
 
-    return cast(_Function, _marks.in_place_of(function, exact_fn))
+    return cast(Function, _marks.in_place_of(function, exact_fn))
 
 
 def _holds_result(arguments: Tree) -> bool:

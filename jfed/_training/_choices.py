@@ -9,7 +9,7 @@ import hashlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,8 +21,6 @@ from jfed.core import ClientWork, Shared, Tree
 FILE = "jfed_choices.json"
 CONVOLUTIONS = "patches", "grouped"
 MOST_SEEDS = 8  # in one program
-
-_Item = TypeVar("_Item")
 
 
 class Choice(NamedTuple):
@@ -80,7 +78,7 @@ def using(choices: Choices) -> contextlib.AbstractContextManager:
     return _of_run(choices) if _machine.on_accelerator() else contextlib.nullcontext()
 
 
-def throughout(choices: Choices, items: Iterator[_Item]) -> Iterator[_Item]:
+def throughout[Item](choices: Choices, items: Iterator[Item]) -> Iterator[Item]:
     """The same items, each computed `using` some choices."""
     while True:
         with using(choices):

@@ -11,15 +11,13 @@ import contextlib
 import contextvars
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from jfed import _validate
 from jfed.core import Cohort, Traffic, Tree
-
-_Value = TypeVar("_Value")
 
 
 class Waiting(NamedTuple):
@@ -72,10 +70,10 @@ class Collusion(NamedTuple):
 
     state: Tree
 
-    def batch(self, batch: _Value) -> _Value:
+    def batch[Value](self, batch: Value) -> Value:
         return batch
 
-    def gradient(self, gradient: _Value) -> _Value:
+    def gradient[Value](self, gradient: Value) -> Value:
         return gradient
 
 
@@ -87,7 +85,7 @@ COLLUSION: contextvars.ContextVar[Collusion | None] = contextvars.ContextVar("co
 
 
 @contextlib.contextmanager
-def under(variable: contextvars.ContextVar[_Value], value: _Value) -> Iterator[None]:
+def under[Value](variable: contextvars.ContextVar[Value], value: Value) -> Iterator[None]:
     """Sets one of these variables for the rounds within a block."""
     before = variable.set(value)
     try:

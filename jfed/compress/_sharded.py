@@ -11,7 +11,7 @@ import functools
 import math
 import operator
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -24,8 +24,6 @@ from jfed.compress import _groups, _rounding
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
 
-_Transform = TypeVar("_Transform", bound=optax.GradientTransformation)
-
 
 class _Origin(NamedTuple):
     """What a node of a message remembers."""
@@ -35,7 +33,7 @@ class _Origin(NamedTuple):
     unpacked: Encoded | None
 
 
-def on_any_axes(transform: _Transform) -> _Transform:
+def on_any_axes[Transform: optax.GradientTransformation](transform: Transform) -> Transform:
     """Lets a transform take arrays on explicit axes; its state and its decoded results are split like its input."""
 
     def init_fn(params: Tree) -> Tree:
@@ -57,14 +55,16 @@ def on_any_axes(transform: _Transform) -> _Transform:
     )
 
 
-def rounding(compressor: _Transform) -> _Transform:
+def rounding[Transform: optax.GradientTransformation](compressor: Transform) -> Transform:
     """Like `by_shards`, for a compressor that only rounds each number, and no worse within a part of an array."""
     sharded = by_shards(compressor)
     _marks.add(sharded.update, rounds=True)
     return sharded
 
 
-def by_shards(compressor: _Transform, *, after_others: bool = True) -> _Transform:
+def by_shards[Transform: optax.GradientTransformation](
+    compressor: Transform, *, after_others: bool = True
+) -> Transform:
     """Declares that an `operator` heeds `Source.keeps_axes`, so that a compiled program gathers nothing for it.
 
     The unpacked payload of an earlier link has more leading axes than the packed one. A compressor to which that makes

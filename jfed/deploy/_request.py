@@ -4,15 +4,13 @@ import collections
 import itertools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import jax
 import numpy as np
 
 PER_ROUND = 64
 """Numbers of requests that each round has."""
-
-_Request = TypeVar("_Request", bound="Request")
 
 
 class _RequestFields(NamedTuple):
@@ -86,7 +84,7 @@ class Request(_RequestFields):
         return (self.number - 1) // PER_ROUND
 
 
-def bounded(request: _Request, answer_bytes: float) -> _Request:
+def bounded[Kind: Request](request: Kind, answer_bytes: float) -> Kind:
     """Notes the bytes of the longest answer to a request, and returns it."""
     request._answer_bytes = answer_bytes
     return request

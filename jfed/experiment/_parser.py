@@ -3,16 +3,14 @@
 import dataclasses
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 from jfed.experiment import _by_name
 from jfed.experiment._flags import Flag, flags, words
 from jfed.experiment.folder import _config
 
-_Options = TypeVar("_Options")
 
-
-def parsed(options: type[_Options], arguments: Sequence[str], program: str | None, **more: Any) -> _Options:
+def parsed[Options](options: type[Options], arguments: Sequence[str], program: str | None, **more: Any) -> Options:
     """Reads a command line into a dataclass; a mistake or `--help` ends the process. `more` goes to `tyro.cli`."""
     import tyro
 

@@ -106,7 +106,7 @@ class Store:
             column = row_of[sender]
         entries = np.ones(len(column), np.float32), (row_of[receiver], column)
         links = _matrix(scipy.sparse.csr_array(entries, (len(rows), len(rows))))
-        node, first = np.append(rows % size, size), np.searchsorted(rows, np.arange(self.parts + 1) * size)
+        node, first = np.append(rows % size, [size]), np.searchsorted(rows, np.arange(self.parts + 1) * size)
         index = Index(
             node=node,
             degree=np.bincount(edges.ravel(), minlength=size + 1)[node] if self.hops else np.diff(links.starts),

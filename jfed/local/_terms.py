@@ -9,7 +9,7 @@ Notation: B examples in a batch.
 import contextvars
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +25,6 @@ Terms = dict[str, jax.Array]
 
 TO_LOG = "To log a term, return (loss, {'name': term})"
 
-_Result = TypeVar("_Result")
 _names: contextvars.ContextVar[frozenset[str] | None] = contextvars.ContextVar("names of terms", default=None)
 
 
@@ -158,7 +157,7 @@ def reported(loss: Any) -> dict[str, Tree]:
     return loss._asdict() if isinstance(loss, LossWithTerms) else {"loss": loss}
 
 
-def logged(train: Callable[[Shared], _Result], shared: Shared) -> _Result:
+def logged[Result](train: Callable[[Shared], Result], shared: Shared) -> Result:
     """Calls a function that trains clients, so that they add up the terms of their loss."""
     names = frozenset[str]()
     while True:

@@ -101,7 +101,7 @@ def test_functions_of_the_user_get_no_such_rows(tmp_path):
 
 @pytest.mark.parametrize("has_own_loss", [False, True])
 def test_a_shared_trace_still_checks_the_labels_of_each_setting(has_own_loss, tmp_path):
-    settings = {"right": {"train": TRAIN}, "wrong": {"train": TRAIN | {"y": np.append(TRAIN["y"][:-1], 3)}}}
+    settings = {"right": {"train": TRAIN}, "wrong": {"train": TRAIN | {"y": np.append(TRAIN["y"][:-1], [3])}}}
     own = {"loss": models.cross_entropy(MODEL)} if has_own_loss else {}
     with pytest.raises(messages.DoubtfulData, match="labels go up to 3"):
         compared(["fedavg"], tmp_path, settings=settings, **own)

@@ -164,7 +164,7 @@ def tangent(run, floats=FLOATS):
 
 
 def test_a_discarded_sum_has_no_derivative():
-    assert not tangent(change(summed(discrete)), np.append(FLOATS[:-1], 0.0)).any()
+    assert not tangent(change(summed(discrete)), np.append(FLOATS[:-1], [0.0])).any()
 
 
 def test_numbers_beyond_the_grid_have_the_derivative_of_its_end():

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -50,8 +50,6 @@ _TURNS = {
 }
 _IMAGES_A_TASK = 32
 _MOST_THREADS = 16
-
-Result = TypeVar("Result")
 
 
 class Packed(NamedTuple):
@@ -170,7 +168,7 @@ def is_image(path: Path) -> bool:
         return False
 
 
-def each(what: str, pictures: Sequence[Picture], work: Callable[[int, Picture], Result]) -> list[Result]:
+def each[Result](what: str, pictures: Sequence[Picture], work: Callable[[int, Picture], Result]) -> list[Result]:
     """Works on images in threads, with only a few encoded images in memory at a time.
 
     Args:

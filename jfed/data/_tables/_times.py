@@ -149,7 +149,7 @@ def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.
             "the command line). Otherwise remove one of the two rows"
         )
         raise cells.error(column, steps == 0, f", and this time occurs twice in the same series. {fix}.")
-    is_late = steps > 1.5 * np.nanmedian(np.append(steps, np.inf))  # months differ by less
+    is_late = steps > 1.5 * np.nanmedian(np.append(steps, [np.inf]))  # months differ by less
     if is_late.any():
         messages.warn(
             messages.DoubtfulData,

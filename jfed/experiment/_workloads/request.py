@@ -1,13 +1,11 @@
 """All that a workload is made from."""
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.protocols import Protocol
-
-_Result = TypeVar("_Result")
 
 
 class Memo:
@@ -16,7 +14,7 @@ class Memo:
     def __init__(self) -> None:
         self._results: dict[Hashable, tuple[Any, Any]] = {}
 
-    def once(self, inputs: Sequence[Any], make: Callable[[], _Result]) -> _Result:
+    def once[Result](self, inputs: Sequence[Any], make: Callable[[], Result]) -> Result:
         """The result of `make` for these inputs; numbers, words and their containers count by value."""
         key = _key(inputs)
         if key not in self._results:

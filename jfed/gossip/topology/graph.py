@@ -131,7 +131,7 @@ def of_entries(name: str, n: int, rounds: Sequence[Entries]) -> Topology:
         i, j, weight = (x[i != j] for x in (i, j, weight))
         source.append(slots_of(n, i, j))
         place = np.searchsorted(i * n + j, np.arange(n) * n + source[t])  # any, where a peer receives from none
-        weights.append(np.append(weight, 0.0)[place])
+        weights.append(np.append(weight, [0.0])[place])
     return of_slots(name, own, source, weights)
 
 

@@ -8,7 +8,6 @@ Notation: T queries, t in a block; S keys.
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -16,8 +15,6 @@ from jax import lax
 from jax.extend.random import threefry2x32_p
 
 from jfed import _axis, _hardware, _machine, messages
-
-_Output = TypeVar("_Output")  # an array with the axes of the queries, or a tree of such
 
 _QUERIES = 512  # of a block on an accelerator; a sequence with no more is short
 _QUERIES_ON_CPU = 128  # whose scores stay in its caches
@@ -48,20 +45,23 @@ def note(queries: int, reason: str) -> None:
 _note_once = functools.cache(messages.note)
 
 
-def attended(
-    formula: Callable[..., _Output],
+def attended[Output](
+    formula: Callable[..., Output],
     q: jax.Array,
     k: jax.Array,
     v: jax.Array,
     by_query: Sequence[jax.Array | None],
     axis: int,
-) -> _Output:
-    """Computes `operation.attend` in blocks of equal size; the last is filled up with copies of the last query."""
+) -> Output:
+    """Computes `operation.attend` in blocks of equal size; the last is filled up with copies of the last query.
+
+    An `Output` is an array with the axes of the queries, or a tree of such.
+    """
     length = q.shape[axis]
     count = -(-length // (_QUERIES if _machine.on_accelerator() else min(_QUERIES, _QUERIES_ON_CPU)))
 
     @jax.checkpoint
-    def of_block(block: tuple) -> _Output:
+    def of_block(block: tuple) -> Output:
         queries, positions, own = block
         return formula(queries, k, v, positions, *(own.get(i, x) for i, x in enumerate(by_query)))
 

@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 import jax
 import numpy as np
@@ -19,8 +19,6 @@ from jax.interpreters import ad, batching, mlir
 from jfed import tree
 from jfed._jax import axes, operations
 from jfed.core import Tree
-
-_Others = ParamSpec("_Others")
 
 wanted = jax.make_user_context(default_value=False)
 """Whether models label their layers. JAX traces compiled functions anew when such a context changes."""
@@ -137,11 +135,11 @@ def with_first(change: Callable[[Any], Any], args: tuple, named: dict[str, Any])
     return args, {name: x if place else change(x) for place, (name, x) in enumerate(named.items())}
 
 
-def layer(function: Callable[Concatenate[Tree, _Others], Any]) -> Callable[Concatenate[Tree, _Others], Any]:
+def layer[**Others](function: Callable[Concatenate[Tree, Others], Any]) -> Callable[Concatenate[Tree, Others], Any]:
     """Declares `function(params, x, ...)` as a layer, whose name is the path of its `params` in the model's."""
 
     @functools.wraps(function)
-    def layer_fn(params: Tree, /, *args: _Others.args, **named: _Others.kwargs) -> Any:
+    def layer_fn(params: Tree, /, *args: Others.args, **named: Others.kwargs) -> Any:
         return _as_layer(functools.partial(function, params), params, args, named)
 
     return layer_fn

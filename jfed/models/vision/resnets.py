@@ -105,8 +105,8 @@ def _of_depth(depth: int) -> Callable[..., Model]:
     ) -> Model:
         return resnet(depth, image_shape, num_classes, stem=stem, norm=norm, groups=groups, shortcut=shortcut)
 
-    arguments = (resnet.__doc__ or "").partition("three from 16.\n")[2].partition("    >>>")[0]
-    build.__doc__ = f"Builds ResNet-{depth} (He et al. 2015, arXiv:1512.03385).\n\n    Args:\n{arguments}"
+    arguments = (resnet.__doc__ or "").partition("three from 16.\n")[2].partition(">>>")[0]
+    build.__doc__ = f"Builds ResNet-{depth} (He et al. 2015, arXiv:1512.03385).\n\nArgs:\n{arguments}"
     build.__name__ = build.__qualname__ = f"resnet{depth}"
     return _origins.recorded(build)
 

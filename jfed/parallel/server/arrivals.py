@@ -159,7 +159,7 @@ def recorded(trace: Trace) -> Arrivals:
         )
     for one in range(n):
         sends = np.flatnonzero(worker == one)
-        fetches = np.cumsum(np.append(0, fetched[:, one]))[sends]  # before it sends
+        fetches = np.cumsum(np.append([0], fetched[:, one]))[sends]  # before it sends
         again = np.flatnonzero(fetches[1:] == fetches[:-1])
         if again.size:
             raise ValueError(

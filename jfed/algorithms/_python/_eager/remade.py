@@ -53,7 +53,7 @@ class _Pickler(pickle.Pickler):
             return object, (), dict(inspect.getgeneratorlocals(value)) | {"": inspect.getgeneratorstate(value)}
         if _torch.is_a(value, "Tensor"):
             return object, (), [_torch.array(value)]
-        is_deprecated = type(value).__module__ == "itertools"  # from Python 3.12, and gone in 3.14
+        is_deprecated = type(value).__module__ == "itertools"  # Python 3.13 warns, and later ones cannot pickle these
         try:
             with warnings.catch_warnings(action="ignore") if is_deprecated else contextlib.nullcontext():
                 return value.__reduce_ex__(4)
