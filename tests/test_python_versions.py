@@ -29,6 +29,16 @@ def test_a_function_reads_only_the_entry_that_it_names(function, name):
     assert [name for name, _ in read] == [name]
 
 
+def test_the_annotations_of_a_class_are_none_of_its_methods():
+    class Client:
+        rate: float = 0.1
+
+        def fit(self):
+            pass
+
+    assert _variables.methods_of(Client) == [Client.fit]
+
+
 def test_the_text_of_a_function_with_imports_is_that_of_earlier_versions():
     def imports():
         import math

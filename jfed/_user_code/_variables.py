@@ -115,9 +115,14 @@ def members(value: Any) -> Mapping[Any, Any]:
     return {name: getattr(value, name) for name in slots if hasattr(value, name)} | dict(getattr(value, "__dict__", {}))
 
 
+def defined_in(kind: type) -> dict[str, Any]:
+    """The attributes of a class itself, without the function that computes its annotations from Python 3.14."""
+    return {name: x for name, x in vars(kind).items() if name != "__annotate_func__"}
+
+
 def methods_of(kind: type) -> list[Any]:
     """The functions of a class and of its bases, as far as these are the user's, without their decorators."""
-    found = [x for base in kind.__mro__ if is_users(base) for x in vars(base).values()]
+    found = [x for base in kind.__mro__ if is_users(base) for x in defined_in(base).values()]
     found = [x.fget if isinstance(x, property) else x for x in found]
     found = [x.func if isinstance(x, functools.cached_property) else x for x in found]
     return [function for function in map(inspect.unwrap, found) if inspect.isfunction(function)]

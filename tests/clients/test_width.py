@@ -70,7 +70,7 @@ def test_widths_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size
 def test_several_processes_agree_whatever_their_cores(default, monkeypatch):
     monkeypatch.setattr(jax, "process_count", lambda: 2)
     choice, printed = default(100_000, 8)
-    assert choice == "lanes(1)" and "(client_map=clients.lanes(1))" in printed
+    assert choice == "lanes(1)" and "pass client_map=clients.lanes(1)" in printed
 
 
 def test_an_automatic_width_goes_by_the_model_and_the_cohort():

@@ -51,7 +51,8 @@ def assert_as_released(name, *but):
     assert released.keys() - {"tokens_per_second_std"} <= summary.keys() and "jfed_warnings" not in summary
     for key, value in released.items():
         if not any(word in key for word in ("second", "mfu", *but)):
-            assert summary[key] == pytest.approx(value, rel=2e-4, abs=2e-4), key
+            expected = pytest.approx(value, rel=2e-4, abs=2e-4) if isinstance(value, float) else value
+            assert summary[key] == expected, key
     if name != "cells":
         assert [path for path in Path(f"{name}.txt").read_text().splitlines() if not Path(name, path).exists()] == []
 

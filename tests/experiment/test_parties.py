@@ -106,7 +106,7 @@ def test_on_the_census_it_is_within_a_point_of_pooled_training_and_beats_each_pa
         ({"embedding": 0}, "embedding"),
         ({"model": small_comparisons.MODEL}, "a network of its own size"),
         ({"privacy": "example:8"}, "parties send embeddings"),
-        ({"model": None, "test": None, "problem": "least_squares"}, "a network of its own size"),
+        ({"model": None, "test": None, "problem": "least_squares"}, "cannot be divided among parties"),
     ],
 )
 def test_parties_that_do_not_fit_are_refused_with_the_fix(tmp_path, options, words):

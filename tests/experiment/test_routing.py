@@ -8,6 +8,7 @@ import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, cells_of, planned
 
 from jfed import algorithms, clients, local, messages, models, privacy, sampling
+from jfed._training import _effects
 from jfed.experiment import options
 from jfed.experiment.folder import _identity
 
@@ -89,6 +90,7 @@ def test_every_option_that_decides_a_run_has_a_value_here():
     not_for_fedavg = {"server_rate", "server_momentum", "topology", "pick", "method", "train", "methods", "together"}
     not_for_fedavg |= {"merge_lora", "gradient_accumulation_steps"}  # of strategies on a corpus
     not_for_fedavg |= {"embedding", "holder", "batches"}  # the last needs given clients, and is routed as shuffle is
+    not_for_fedavg |= {"online", "remember", "history"}  # need a table with times, as in test_online.py
     assert without - not_for_fedavg == {"seeds", "metric", "last", "keep_models", "data_name"}
 
 
@@ -144,6 +146,8 @@ def test_a_value_that_one_method_is_given_reaches_it(name):
     method = {"method": with_argument(name, received), name: VALUES[name]}
     needs = NEEDS.get(name, {}) if name in (*options.names("attack", "threat"), "stop") else {}
     planned([method], None, TRAIN, SHARED | needs)[1][0].made()
+    if name == "server":  # which comes with a witness that it has acted
+        received = [value._replace(update=_effects.behind_witness(value.update)) for value in received]
     assert received and all(value is VALUES[name] or value == VALUES[name] for value in received)
 
 

@@ -98,7 +98,8 @@ class References:
             return {"func": value.func, "args": value.args, "keywords": value.keywords}
         if isinstance(value, type):
             bases = [base for base in reversed(value.__mro__) if self.is_own(base)]
-            return {name: inspect.unwrap(x) for base in bases for name, x in vars(base).items() if callable(x)}
+            attributes = [pair for base in bases for pair in _variables.defined_in(base).items()]
+            return {name: inspect.unwrap(x) for name, x in attributes if callable(x)}
         if type(value) in (list, tuple):
             return dict(enumerate(value))
         if self.is_own(type(value)):
