@@ -28,6 +28,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 import essentials
 import jax
+import numpy as np
 import pytest
 from helpers import shares
 
@@ -43,6 +44,24 @@ collect_ignore = ["accelerators.py", "drawn_rounds.py"]  # scripts that set thei
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000
 NEARLY_ALL = 50_000  # slow cases then drop even the programs that they share
+
+
+def approx(expected, *args, of_pytest=pytest.approx, **kwargs):
+    """`pytest.approx`, which in pytest 9.2 raises errors for JAX's arrays, also for scalars in a list or a dict."""
+
+    def plain(x):
+        return x.item() if isinstance(x, jax.Array | np.ndarray) and x.ndim == 0 else x
+
+    if isinstance(expected, jax.Array):
+        expected = np.asarray(expected)
+    elif isinstance(expected, dict):
+        expected = {name: plain(x) for name, x in expected.items()}
+    elif type(expected) in (list, tuple):
+        expected = type(expected)(map(plain, expected))
+    return of_pytest(expected, *args, **kwargs)
+
+
+pytest.approx = approx
 
 
 @pytest.fixture
