@@ -12,6 +12,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import urllib.error
 import urllib.request
 import zipfile
 import zlib
@@ -93,6 +94,8 @@ def _blocks(url: str) -> Iterator[bytes]:
             if done < total:
                 raise ConnectionError(f"it ended after {done} of {total} bytes")
     except (OSError, http.client.HTTPException) as error:  # URLError and timeouts are OSErrors
+        if isinstance(error, urllib.error.HTTPError):
+            error.close()
         raise ConnectionError(f"{url}: cannot be fetched ({error}). {_BY_HAND}.") from error
 
 
