@@ -158,7 +158,7 @@ def after_two_rounds(method):
             ("sparseloco", {"fraction": 0.5}, {"devices": 2}),
         ],
     ),
-    ids=str,
+    ids=lambda value: str(value).partition("(")[0],  # without the addresses of functions, which differ by process
 )
 def test_four_workers_train_alike_on_any_devices(name, values, split):
     """The model has dropout, so the keys of workers, steps and microbatches matter."""
