@@ -44,6 +44,8 @@ def test_a_scan_of_train_states_on_a_mesh_equals_that_on_one_device(name, kind):
         return jax.lax.fori_loop(0, 2, lambda _, state: state.apply_gradients(grads=state.params), state).params
 
     optimizer, devices = sgd_after(compress.seeded(LINKS[name])), mesh_axes.mesh_of(kind, rows=2, columns=2)
+    if name == "prune":  # which must follow the learning rate
+        optimizer = optax.chain(optax.sgd(0.1), compress.seeded(LINKS[name]), compress.decoded())
     expected = train(TrainState.create(apply_fn=None, params={"w": X, "b": X[0]}, tx=optimizer))
     with jax.set_mesh(devices):
         params = {"w": mesh_axes.put(X, devices, "rows", "columns"), "b": mesh_axes.put(X[0], devices)}
