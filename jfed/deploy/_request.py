@@ -58,7 +58,8 @@ class Request(_RequestFields):
 
     def _replace(self, **changes: Any) -> Self:
         offer = changes.pop("offer", self.offer)
-        request = type(self)(**self._asdict() | {"frozen": self.frozen} | changes)
+        fields: dict[str, Any] = self._asdict() | {"frozen": self.frozen} | changes
+        request = type(self)(**fields)
         if offer:
             request.offer = offer
         return bounded(request, self._answer_bytes)
