@@ -156,7 +156,12 @@ class FlowerNodes:
           ValueError: if the app of a node fails, and no other node has answered when it was last asked.
         """
         flwr, ids = self._flwr, {client: self._ids[client] for client in requests if client in self._ids}
-        new = self._new(timeout) if self._missing or not requests else set()
+        new: set[int] = set()
+        if (self._missing or not requests) and hasattr(self._grid, "get_node_ids"):  # some grids can only send
+            online = self._online(timeout)
+            new = online - self.clients.keys()
+            # Flower may let a message to a node that is offline wait for the whole timeout.
+            ids = {client: node for client, node in ids.items() if node in online or client not in self._missing}
         contents: dict[int, tuple[str, dict[str, Any]]] = {node: ("query", {}) for node in new}
         for client, node in ids.items():
             request = flwr.ConfigRecord({name: getattr(requests[client], name) for name in _SETTINGS})
@@ -180,14 +185,12 @@ class FlowerNodes:
                 messages.warn(messages.DoubtfulTraining, what)
         return answers
 
-    def _new(self, timeout: float) -> set[int]:
-        """Flower's ids of nodes that have not been asked for their client. Waits for a node if none is online."""
-        online, deadline = getattr(self._grid, "get_node_ids", None), time.monotonic() + timeout
-        if online is None:  # a grid that can only send
-            return set()
-        while not (found := set(online())) and time.monotonic() < deadline:
+    def _online(self, timeout: float) -> set[int]:
+        """Flower's ids of the nodes that are online. Waits for a node if there is none."""
+        deadline = time.monotonic() + timeout
+        while not (online := set(self._grid.get_node_ids())) and time.monotonic() < deadline:
             time.sleep(1.0)
-        return found - self.clients.keys()
+        return online
 
     def _replies(
         self, contents: Mapping[int, tuple[str, dict]], timeout: float
