@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 import tempfile
 import time
 from importlib import metadata
@@ -190,8 +191,21 @@ def pytest_collection_modifyitems(config, items):
     items.sort(key=lambda item: (places[item.path], group_of(item)))
 
 
+def start_hypothesis():
+    """Lets Hypothesis register its generator; after `gc.freeze` it would find no reference to that, and warn."""
+    from hypothesis import given, strategies
+
+    @given(strategies.none())
+    def nothing(_):
+        pass
+
+    nothing()
+
+
 def pytest_collection_finish():
     """Keeps the garbage collector from visiting the imported modules again."""
+    if "hypothesis" in sys.modules:
+        start_hypothesis()
     gc.freeze()
 
 
