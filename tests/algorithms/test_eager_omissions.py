@@ -50,6 +50,9 @@ CHANGED = {
     "a matrix": (lambda: sparse.csr_array(np.eye(2)), lambda x: np.multiply(x.data, 2, out=x.data).sum()),
     "an iterator": (lambda: iter([1, 2, 3]), next),
     "a generator": (lambda: (i for i in itertools.count()), next),
+    "a cycle": (lambda: itertools.cycle([1, 2, 3]), next),
+    "a count": (itertools.count, next),
+    "a slice of a chain": (lambda: itertools.islice(itertools.chain([1, 2], [3]), 3), next),
     "a closure": (counter, lambda count: count()),
     "an object with a lock": (threading.Semaphore, lambda x: x.acquire()),
 }

@@ -1004,4 +1004,11 @@ FAULTS = [
         "[:1]",
         "tests/algorithms/test_eager.py -k other_noise",
     ),
+    Fault(
+        "another Python: an iterator of itertools shows no change",
+        "jfed/algorithms/_python/_eager/remade.py",
+        "[repr(value), *gc.get_referents(value)]",
+        "[]",
+        "tests/algorithms/test_eager_omissions.py -k made_anew",
+    ),
 ]

@@ -5,11 +5,11 @@ cannot be pickled, its attributes count, and of a function or a generator, its v
 """
 
 import contextlib
+import gc
 import hashlib
 import inspect
 import pickle
 import types
-import warnings
 from collections.abc import Set
 from typing import Any, NamedTuple
 
@@ -53,10 +53,11 @@ class _Pickler(pickle.Pickler):
             return object, (), dict(inspect.getgeneratorlocals(value)) | {"": inspect.getgeneratorstate(value)}
         if _torch.is_a(value, "Tensor"):
             return object, (), [_torch.array(value)]
-        is_deprecated = type(value).__module__ == "itertools"  # Python 3.13 warns, and later ones cannot pickle these
+        if type(value).__module__ == "itertools":  # which Python no longer pickles; their indices stay hidden
+            self.is_complete = False
+            return object, (), [repr(value), *gc.get_referents(value)]
         try:
-            with warnings.catch_warnings(action="ignore") if is_deprecated else contextlib.nullcontext():
-                return value.__reduce_ex__(4)
+            return value.__reduce_ex__(4)
         except Exception:
             self.is_complete = False
             return object, (), getattr(value, "__dict__", None)
