@@ -1,8 +1,14 @@
 """A folder describes the user's code alike in every version of Python, so it resumes in another one."""
 
+import copy
+import shutil
+from pathlib import Path
+
 import pytest
+from released import closures
 
 from jfed._user_code import _variables
+from jfed.algorithms._python._references import References
 from jfed.experiment import _source_text
 
 CONFIG = {"rate": 0.1, "other": 0.2, 3: 0.3, 300: 0.4, -1: 0.5, None: 0.6, (1, 2): 0.7, "inner": {"rate": 0.8}}
@@ -53,3 +59,49 @@ def test_the_text_of_a_function_with_imports_is_that_of_earlier_versions():
         "['Return', ('value', ['Tuple', ('elts', [['Name', ('id', 'math'), ('ctx', ['Load'])], "
         "['Name', ('id', 'pi'), ('ctx', ['Load'])]]), ('ctx', ['Load'])])]])]]"
     )
+
+
+def loss():
+    pass
+
+
+def train():
+    return loss
+
+
+@pytest.mark.parametrize(
+    "round",
+    [lambda: (train(), {"accuracy": 1, "loss": 2}), lambda: (train(), ("accuracy", "loss"))],
+    ids=["the keys of a dict", "the tuple that Python 3.13 makes of them"],
+)
+def test_server_and_node_name_a_function_by_the_same_path(round):
+    assert References({"round": round}).paths[id(loss)] == "round.loss"
+
+
+@pytest.fixture
+def of_python_3_11(tmp_path):
+    shutil.unpack_archive(Path(closures.__file__).with_name("closures_522a9e8.zip"), tmp_path)
+    return tmp_path
+
+
+def test_functions_with_types_and_parts_of_python_resume_a_folder_of_python_3_11(of_python_3_11):
+    resumed = closures.losses(closures.METHODS, of_python_3_11 / "stored", 3)
+    assert resumed == pytest.approx(closures.read_later(of_python_3_11), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("edited", "message"),
+    [
+        (closures.with_closure(mu=0.2), r"\(mu was 0.1, is 0.2\) since .* were trained. To continue"),
+        (closures.with_closure(duplicate=copy.copy), r"\(the value of duplicate\) .* another version of Python"),
+    ],
+    ids=["a number", "a function"],
+)
+def test_an_edited_function_does_not_resume_a_folder_of_python_3_11(edited, message, of_python_3_11):
+    with pytest.raises(ValueError, match=message):
+        closures.losses({"closure": edited}, of_python_3_11 / "stored", 3)
+
+
+def test_the_helper_of_a_method_does_not_resume_its_folder_of_python_3_11(of_python_3_11):
+    with pytest.raises(ValueError, match=r"\(method was 'around_unions "):
+        closures.losses({"unions": closures.with_unions}, of_python_3_11 / "stored", 3)

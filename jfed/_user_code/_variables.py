@@ -194,12 +194,18 @@ def _is_subscript(key: Any, step: dis.Instruction) -> bool:
     return is_subscript and not any(isinstance(x, slice) for x in (key if isinstance(key, tuple) else [key]))
 
 
-def words_in(code: types.CodeType) -> Iterator[str]:
-    """The names and the literal texts in some code, also in the functions that it defines."""
+def words_in(code: types.CodeType, *, in_tuples: bool = False) -> Iterator[str]:
+    """The names and the literal texts in some code, also in the functions that it defines.
+
+    Only with those `in_tuples` are they the same in all versions of Python: 3.13 joins the keys of a dict in a tuple.
+    """
     yield from code.co_names
-    for constant in code.co_consts:
+    constants = list(code.co_consts)
+    for constant in constants:
         if isinstance(constant, types.CodeType):
-            yield from words_in(constant)
+            yield from words_in(constant, in_tuples=in_tuples)
+        elif in_tuples and isinstance(constant, tuple | frozenset):
+            constants.extend(constant)
         elif isinstance(constant, str) and constant.isidentifier():
             yield constant
 

@@ -241,4 +241,32 @@ FAULTS = [
         "return id(noted(value)) in _logs and not value",
         "tests/experiment/test_edits.py -k new_folder",
     ),
+    Fault(
+        "another Python: the name of a union type counts",
+        "jfed/experiment/folder/_user_code.py",
+        " or _is_union(x):",
+        ":",
+        "tests/test_python_versions.py -k parts_of_python",
+    ),
+    Fault(
+        "another Python: the checksum of a closure counts",
+        "jfed/experiment/folder/_changes.py",
+        "    if not old.is_of_this_python:",
+        "    if False:",
+        "tests/test_python_versions.py -k parts_of_python",
+    ),
+    Fault(
+        "another Python: the source of a folder is not compared",
+        "jfed/experiment/folder/_changes.py",
+        "changes = _in_common(old.source or {}, source) or",
+        "changes = old.is_of_this_python and _in_common(old.source or {}, source) or",
+        "tests/test_python_versions.py -k an_edited_function",
+    ),
+    Fault(
+        "another Python: a function of another name resumes a folder",
+        "jfed/experiment/folder/_changes.py",
+        ' if str(stored.config.get(name)).startswith(f"{x.__name__} ")]',
+        "]",
+        "tests/test_python_versions.py -k the_helper_of",
+    ),
 ]

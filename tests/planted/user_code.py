@@ -94,4 +94,11 @@ FAULTS = [
         ":",
         "tests/test_purity.py -k runs_in_each_round",
     ),
+    Fault(
+        "another Python: texts in tuples are no words",
+        "jfed/_user_code/_variables.py",
+        "constants.extend(constant)",
+        "pass",
+        "tests/test_python_versions.py -k same_path",
+    ),
 ]

@@ -43,7 +43,7 @@ class References:
         self.paths = {id(value): path for path, value in self.values.items()}
         self.classes = [x for x in self.values.values() if isinstance(x, type)]
         own = {path: x for path, x in self.values.items() if inspect.isfunction(x) and self.is_own(x)}
-        self.words = {word for x in own.values() for word in _variables.words_in(x.__code__)}
+        self.words = {word for x in own.values() for word in _variables.words_in(x.__code__, in_tuples=True)}
         self.owners = {id(code): path for path, x in own.items() for code in _codes_in(x.__code__)}
         self.cells = {id(cell): [path, name] for path, x in own.items() for name, cell in _cells_of(x).items()}
 
@@ -109,7 +109,7 @@ class References:
 
     def _named_by(self, function: types.FunctionType) -> dict[str, Any]:
         """The variables of a function, and of the user's modules among them only the attributes that it names."""
-        words = sorted({*_variables.words_in(function.__code__)})
+        words = sorted({*_variables.words_in(function.__code__, in_tuples=True)})
         variables = {name: function.__globals__[name] for name in words if name in function.__globals__}
         variables |= _variables.closure_of(function) | {"defaults": (function.__defaults__, function.__kwdefaults__)}
         waiting, seen = list(variables.items()), set[int]()

@@ -7,6 +7,9 @@ A folder of version 0.3 or 0.4 gets a warning in place of a refusal if it has an
 and no equal program. Folders up to version 0.5 hold the source of the user's functions, but not what these read; they
 learn it when they are resumed. Their runs of `dp_fedavg` then also get the epsilons for the delta in the caption, if it
 has one, in all rows.
+
+The checksum of a user's function in the config may change with the version of Python, since it has all of the closure,
+with the source of Python's own functions and types. In a folder of another Python, `source` alone decides.
 """
 
 import math
@@ -21,7 +24,7 @@ from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment.cell import FUNCTIONS, Cell
 from jfed.experiment.folder import _identity, _revisions, _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON, NOT_TRACED, Description, Fingerprint
-from jfed.experiment.folder._user_code import SOURCE_OF
+from jfed.experiment.folder._user_code import SOURCE_OF, entry_of, is_users_function
 from jfed.experiment.options import names
 from jfed.report._folder import _flat
 
@@ -58,7 +61,8 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     if changes and not (accept and can_continue):
         is_of_data = any(change.startswith(("train", "test")) for change in changes)
         accepting = "To continue its runs despite the change, give --accept-changes or accept_changes=True."
-        sentences = [hint * is_of_data, accepting * can_continue, f"To train it anew, {ANEW}."]
+        causes = hint * is_of_data, _hint_on_python(cell, old, changes)
+        sentences = [*causes, accepting * can_continue, f"To train it anew, {ANEW}."]
         raise ValueError(
             f"compare: {cell.label} has changed ({', '.join(changes)}) since the runs in this folder were trained. "
             f"{' '.join(filter(None, sentences))}"
@@ -74,6 +78,15 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
             f"method anew, {ANEW}",
         )
     return changes + doubts if accept else []
+
+
+def _hint_on_python(cell: Cell, old: Fingerprint, changes: list[str]) -> str:
+    """A sentence for a refusal that rests only on checksums of the user's code, which another Python may have made."""
+    with_code = [name for name, x in _identity.values_of(cell).items() if not _described.is_by_name(x)]
+    of_code = SOURCE_OF, "the value of ", *(f"{name} was" for name in with_code)
+    if old.is_of_this_python or not all(change.startswith(of_code) for change in changes):
+        return ""
+    return "If you have not changed your code, the cause may be that another version of Python trained these runs."
 
 
 def has_changed(cell: Cell, stored: Description, current: Description) -> bool:
@@ -122,6 +135,8 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     was = _without_harmless(
         cell, stored.config, current.config, is_same_program and not old.program.endswith(CALLS_HOST)
     )
+    if not old.is_of_this_python:
+        was |= {name: current.config[name] for name in _functions_in_source(cell, stored) if name in current.config}
     if stored.blueprint is not None and stored.blueprint.remat != cell.workload.blueprint.remat:
         as_stored = cell.workload.with_blueprint({"remat": stored.blueprint.remat}).model
         was["model"] = current.config["model"] if was["model"] == _described.described(as_stored) else was["model"]
@@ -133,6 +148,13 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     if old.weights not in ("", new.weights):
         return ["the weights in the folder of its pretrained model"]
     return _of_code(cell, old, new) or ["the shapes of its state"] * (not _has_same_shapes(old, new))
+
+
+def _functions_in_source(cell: Cell, stored: Description) -> list[str]:
+    """The options that are a function of the user's, if a folder has the same name for it, and its source."""
+    values, source = _identity.values_in_source(cell), stored.fingerprint.source or {}
+    functions = {name: x for name, x in values.items() if is_users_function(x) and entry_of(x) in source}
+    return [name for name, x in functions.items() if str(stored.config.get(name)).startswith(f"{x.__name__} ")]
 
 
 def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:

@@ -67,6 +67,11 @@ class Fingerprint(NamedTuple):
     model: str = ""  # as in `_model.program`, if code of the user's may decide it
     model_source: dict[str, Any] = {}  # as in `_model.source`
 
+    @property
+    def is_of_this_python(self) -> bool:
+        """Whether it is known to come from this version of Python; folders up to 0.6 do not name theirs."""
+        return sys.implementation.cache_tag in self.traced_with
+
 
 class Description(NamedTuple):
     """What the folder of a cell says about the runs in it."""
@@ -113,12 +118,17 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     return _plain(entries | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
 
 
+def values_in_source(cell: Cell) -> Values:
+    """The values of a cell whose code the `source` of its fingerprint describes."""
+    return {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
+
+
 def code_of(cell: Cell, contents: Callable = _logs.noted) -> _user_code.Reached:
     """The code that the rounds and the evaluation of a cell reach; call it before tracing, which may run a counter.
 
     `contents` replaces each object by what is to be compared of it.
     """
-    values = {name: x for name, x in values_of(cell).items() if name in cell.reads - {*_OF_DATA, "summarise", "pick"}}
+    values = values_in_source(cell)
     of_workload = *_metrics_of_host(cell), cell.workload.model, cell.workload.loss
     return _user_code.reached([values, *_in_files(values), *of_workload], contents=contents)
 

@@ -6,7 +6,7 @@ import inspect
 import os
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Union, get_origin
 
 from jfed import _origins
 from jfed._user_code import _variables
@@ -61,6 +61,11 @@ def is_users_function(value: Any) -> bool:
     return inspect.isfunction(value) and _variables.is_users(value)
 
 
+def entry_of(function: types.FunctionType) -> str:
+    """The name under which `Reached.source` has the checksum of a function's source."""
+    return f"{SOURCE_OF}{function.__qualname__.rpartition('<locals>.')[2]}"
+
+
 def _constructors_of_options(values: Iterable[Any]) -> list[Any]:
     """Those of a script's options. Their defaults change with each new option, and the options that are read count."""
     classes = [value for value in values if issubclass(type(value), type) and hasattr(value, "_change_no_run")]
@@ -75,15 +80,20 @@ def _merged(entries: list[Any]) -> Any:
 
 def _entries(value: Any, read: _variables.Read, with_lists: bool, contents: Callable) -> Iterator[tuple[str, Any]]:
     if is_users_function(value) and (text := _source_text.of(value.__code__)):
-        yield f"{SOURCE_OF}{value.__qualname__.rpartition('<locals>.')[2]}", _described.checksum(text)
+        yield entry_of(value), _described.checksum(text)
     harmless = inspect.getattr_static(value, "_change_no_run", ())  # of a script's options
     for name, x in read:
-        if name.rpartition(".")[2] in harmless:
+        if name.rpartition(".")[2] in harmless or _is_union(x):
             continue
         if with_lists or not isinstance(x, list | set):
             with contextlib.suppress(Exception):  # such as an array that was donated, or lies in other processes
                 constant = _described.described(_comparable(x, contents))
                 yield name, constant if isinstance(constant, int | float | None) else _described.checksum(constant)
+
+
+def _is_union(value: Any) -> bool:
+    """Whether a value is a type such as `ArrayLike`. Only its name would be described, which Python 3.14 changed."""
+    return get_origin(value) in (Union, types.UnionType)
 
 
 def _comparable(value: Any, contents: Callable, within: frozenset[int] = frozenset()) -> Any:
