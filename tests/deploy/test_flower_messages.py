@@ -118,6 +118,7 @@ def test_nodes_that_are_offline_miss_their_rounds_and_come_back_under_any_id(cap
     assert answers(found, 1, 2) == {1: 2, 2: 4}
     grid.away |= {101, 102}
     assert answers(found, 1, 2) == {}
+    assert answers(found, 0, 1) == {0: 0} and grid.sent == [(100, "train")]  # Flower would wait for the offline node
     grid.away.remove(101)
     grid.start(202, client=2)
     assert answers(found, 1, 2) == {1: 2}
