@@ -75,7 +75,8 @@ def test_with_batchnorm_a_pipeline_equals_one_device_with_as_many_microbatches(t
     result = run.compare(methods, models.from_nnx(make), TRAIN, TEST, out=tmp_path, **OPTIONS | {"devices": 2})
     whole, parts, pipeline = (result.final(name, metric="loss")[0] for name in methods)
     assert parts == pytest.approx(pipeline, rel=1e-5) and whole != pytest.approx(pipeline, rel=1e-3)
-    assert "microbatches 8 (parts, pipeline)" in result.caption and "BatchNorm normalises over each" in result.caption
+    assert "microbatches 1 (whole) or 8 (parts, pipeline)" in result.caption
+    assert "BatchNorm normalises over each" in result.caption
 
 
 @slow
