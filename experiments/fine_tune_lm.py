@@ -164,7 +164,8 @@ def clients_of(config: Config) -> tuple[Any, core.Tree]:
     if config.corpus:
         return corpus_of(config.corpus, config)
     source = config.texts or data.speeches(roles=config.num_clients)
-    columns = config.named("length", "text", "answer") | {"client": config.client if config.texts else "role"}
+    columns = config.named("length", "text", "answer")
+    columns["client"] = config.client if config.texts else "role"
     if config.context:
         columns["text"] = config.text, config.context
     texts = data.read_texts(source, data.tokenizer(config.model), pack=config.texts is None, **columns)

@@ -183,9 +183,10 @@ def _counted(eqn: JaxprEqn, loop: bodies.While) -> int | None:
     begin, after = carry[place], body.outvars[place]
     add = next((one for one in body.eqns if one.primitive.name == "add" and one.outvars[0] is after), None)
     terms = [] if add is None else [atom for atom in add.invars if atom is not body.invars[len(consts) + place]]
-    if len(terms) != 1 or not all(isinstance(atom, Literal) for atom in (begin, end, *terms)):
+    literals = [atom for atom in (begin, end, *terms) if isinstance(atom, Literal)]
+    if len(terms) != 1 or len(literals) != 3:
         return None
-    first, last, step = (int(atom.val) for atom in (begin, end, *terms))
+    first, last, step = (int(atom.val) for atom in literals)
     last += test.eqns[0].primitive.name == "le"
     return max(-(-(last - first) // step), 0) if step > 0 else None
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import tyro
 
@@ -52,7 +52,7 @@ class Predict:
 
     def run(self) -> None:
         """Writes the predictions, and prints the path of their file."""
-        options = dataclasses.asdict(self) | {"column_names": self.column_names or None}
+        options: dict[str, Any] = dataclasses.asdict(self) | {"column_names": self.column_names or None}
         folder, file, out = options.pop("folder"), *(_files.located(options.pop(name)) for name in ("file", "out"))
         if not file.exists():
             raise ValueError(

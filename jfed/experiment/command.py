@@ -225,7 +225,8 @@ def _compare_one(options: Values, target: Target, *, is_last: bool = True) -> tu
         )
     look = _taken_look(options, target.folder, checks=is_last)
     columns = tuple(map(str, look.columns or ())) if is_last else ()
-    result = run_comparison(**_repeat.arguments(options) | {"out": target._replace(columns=columns)})
+    arguments: dict[str, Any] = _repeat.arguments(options) | {"out": target._replace(columns=columns)}
+    result = run_comparison(**arguments)
     if target.repeats is not None and is_last and result is not None and result.run.writer:
         _repetition.compare_results(target.repeats, result)
     return result, look

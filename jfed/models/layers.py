@@ -334,7 +334,7 @@ def window_max(x: jax.Array, *, window: tuple, strides: tuple, padding: tuple) -
 
     def one_by_one(x: jax.Array) -> jax.Array:
         if any(map(any, padding)):
-            x = jax.lax.pad(x, jnp.array(-jnp.inf, x.dtype), [(*edge, 0) for edge in edges])
+            x = jax.lax.pad(x, jnp.array(-jnp.inf, x.dtype), [(low, high, 0) for low, high in edges])
         return max_pool(x, window[0]) if len({*window, *strides}) == 1 else _overlapping(x, window, strides)
 
     is_empty = any(n + sum(edge) < side for n, edge, side in zip(x.shape[1:3], padding, window, strict=True))

@@ -84,7 +84,8 @@ def rematerialised(model: Any) -> Any:
     if isinstance(model, Part):
         return dataclasses.replace(model, model=rematerialised(model.model))
     if isinstance(model, Pretrained):
-        return type(model)(**fields_of(model) | {"recompute": True})
+        fields: dict[str, Any] = fields_of(model) | {"recompute": True}
+        return type(model)(**fields)
     return _transformed("rematerialised", model, recomputed)
 
 

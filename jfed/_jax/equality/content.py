@@ -88,7 +88,8 @@ def content(value: Any) -> Hashable:
     except TypeError:
         return id(value)
     # As text, since 0.0 == -0.0, NaN is not NaN, and -1 has the hash of -2.
-    return type(value), repr(value) if isinstance(value, int | float) else value
+    kind: type = type(value)
+    return kind, repr(value) if isinstance(value, int | float) else value
 
 
 def summary(program: ClosedJaxpr) -> list[str]:

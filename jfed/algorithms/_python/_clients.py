@@ -267,9 +267,8 @@ class Clients:
 
     def _cohort_of(self, slots: list[Slot], count: int) -> Cohort:
         filled = slots + [Slot(_keys.NO_CLIENT, 0, 0, 0, 0.0)] * (count - len(slots))
-        columns: Any = (
-            np.array(x, like.dtype) for x, like in zip(zip(*filled, strict=True), self._cohort, strict=False)
-        )
+        shapes: Any = self._cohort
+        columns: Any = (np.array(x, like.dtype) for x, like in zip(zip(*filled, strict=True), shapes, strict=False))
         return Cohort(*columns)._replace(drawn=self._cohort.drawn)
 
     def _replies(self, call: str, task: Task, asked: list[Asked], is_own: list[bool]) -> Iterator[Reply | None]:

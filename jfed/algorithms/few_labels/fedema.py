@@ -217,7 +217,7 @@ def _drift(where: str, before: Tree, after: Tree, drift_in: Callable[[str], bool
         raise ValueError(
             f"{where}(drift_in): it selects no parameter. Make it return True for the paths of the encoder's kernels."
         )
-    return sum(jnp.linalg.norm(x.ravel()) for x in leaves).astype(float) / len(leaves)
+    return jnp.asarray(sum(jnp.linalg.norm(x.ravel()) for x in leaves), float) / len(leaves)
 
 
 def _distance(a: Tree, b: Tree) -> jax.Array:

@@ -256,7 +256,8 @@ def _client_work(plan: _Plan, work: ClientWork) -> ClientWork:
     def tail(client: Cohort, params: Tree) -> jax.Array:
         """The term of self-pruning."""
         last = jax.tree.map(jnp.subtract, plan.trained(rank_of(client), params), plan.trained(shorter(client), params))
-        return sum(optax.safe_norm(pair["a"], 0.0) * optax.safe_norm(pair["b"], 0.0) for pair in layout.pairs(last))
+        norms = (optax.safe_norm(pair["a"], 0.0) * optax.safe_norm(pair["b"], 0.0) for pair in layout.pairs(last))
+        return jnp.asarray(sum(norms))
 
     def gradient_fn(gradient: Gradient, shared: Shared, client: Cohort, params: Tree, batch: Callable) -> Sums:
         sent = shared.extra

@@ -119,4 +119,5 @@ def _distilling(
         distillation = jnp.where(teacher.stage > 0, by_example(each), 0)
         return of_labels(stages, teacher.stage, batch) + strength * distillation
 
-    return build(work, model, name=where, begin=begin, loss=loss, **options | _earlier.sent_to_clients(stages))
+    options |= _earlier.sent_to_clients(stages)
+    return build(work, model, name=where, begin=begin, loss=loss, **options)

@@ -75,6 +75,7 @@ def mixing(
         of_absent = jnp.where(cloud.has_reported[:, None], cloud.attention, tree.ratio(reports, jnp.sum(reports))[None])
         return jnp.where(reports[:, None], attention(summaries, reports), of_absent)
 
+    of_summary: dict[str, Any] = {"compressed": ["change"]} if sends_summary else {}
     return build(
         work,
         model,
@@ -85,5 +86,5 @@ def mixing(
         update=update,
         stacked=True,
         global_model=False,
-        **({"compressed": ["change"]} if sends_summary else {}) | functions,
+        **of_summary | functions,
     )

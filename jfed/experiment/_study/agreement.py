@@ -65,7 +65,8 @@ class Agreement(NamedTuple):
 def from_json(content: Json) -> Agreement:
     """Undoes `Agreement.as_json`."""
     fields = {name: content[name] for name in Agreement._fields}
-    return Agreement(**fields | {"rules": Rules(**content["rules"])})
+    fields["rules"] = Rules(**content["rules"])
+    return Agreement(**fields)
 
 
 def rows_of(placeholders: Population, client: int) -> np.ndarray:

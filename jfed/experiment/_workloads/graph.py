@@ -116,7 +116,7 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
             "Give standardise=False, and scale the graph's `x` yourself without the nodes of these clients",
         )
     plain = examples.workload(request._replace(options=options))
-    own = {
+    fields: Values = vars(plain) | {
         "blueprint": plain.blueprint._replace(features=split.features and split.features._asdict()),
         "reads": plain.reads | split.used.keys(),
         "name": request.data.name,
@@ -124,7 +124,7 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
         "needs_local_only": True,
         "exposes": plain.exposes or _PREPARED * (split.features is not None),
     }
-    return OfGraph(**vars(plain) | own, split=split)
+    return OfGraph(**fields, split=split)
 
 
 def _split(options: Values, rules: OnGraph) -> Split:
@@ -235,4 +235,6 @@ def _completed(graph: graphs.Graph, options: Values) -> graphs.Graph:
                 f"compare: the graph's split '{name}' has no labels. Give test=0.4 to draw a new split from the "
                 "labelled examples."
             )
-    return dataclasses.replace(graph, **parts | ({} if options.get("validation") is None else {"validation": None}))
+    if options.get("validation") is not None:
+        parts["validation"] = None
+    return dataclasses.replace(graph, **parts)

@@ -92,4 +92,5 @@ def _loaded(metric: Any, regression: bool = False) -> Any:
     if not callable(metric):
         return metric
     order = next(iter(declare.orders_of(metric).values()), None)
-    return metrics.of(metric, **{"order": order, "reads": "outputs" if regression else None} | named)
+    arguments: dict[str, Any] = {"order": order, "reads": "outputs" if regression else None} | named
+    return metrics.of(metric, **arguments)

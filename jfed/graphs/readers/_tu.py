@@ -47,7 +47,7 @@ def read(indicator: Path, label: int | str | None) -> Graph:
         blocks.append(numbers(file("node_attributes"), np.float32, rows=nodes))
     if file("node_labels").exists():
         for column in _node_labels(file("node_labels"), nodes).T:
-            _common.check_features(folder, nodes, sum(block.shape[1] for block in blocks) + np.ptp(column) + 1)
+            _common.check_features(folder, nodes, sum(block.shape[1] for block in blocks) + int(np.ptp(column)) + 1)
             blocks.append(_common.one_hot(folder, column - column.min()))
     _common.note_unused(folder, [file(part).name for part in ("edge_labels", "edge_attributes") if file(part).exists()])
     return arrays.build(folder, np.hstack(blocks) if blocks else None, y, edges, graph_of=graph_of, classes=classes)

@@ -106,7 +106,8 @@ def of(request: Request) -> Plan:
                 f"on_mesh(model): its parameter {name} of {x.dtype} is not a float, so it has no gradient. Remove it "
                 "from the params, and make it a constant of the model."
             )
-    batch_axes, cuts, example = ("data",) if request.size("data") > 1 else (), list[int](), None
+    batch_axes: tuple[str, ...] = ("data",) if request.size("data") > 1 else ()
+    cuts, example = list[int](), None
     constants: dict[str, Any] = {}
     undivided = None
     if request.batch is not None:

@@ -37,7 +37,8 @@ class Summed:
             )
 
         handing = ClientWork(work.steps, lambda *_: (), lambda *_: (), finish)
-        self._where, self.method = where, federated(handing, **options | {"client_map": lanes(1)})
+        one_by_one: dict[str, Any] = options | {"client_map": lanes(1)}
+        self._where, self.method = where, federated(handing, **one_by_one)
         self.encodes = "summed_as" in options
         self._checked = set[str | None]()  # the labels of noise
         self._bytes = dict[int, int]()

@@ -415,7 +415,7 @@ def _graph(source: Any, options: Values) -> graphs.Graph:
 
 
 def _words(path: Path, test: Any, options: Values, vocabulary_of: Any, kept: Encoding) -> "Words":
-    own = tables.with_columns(options) | {"text": str(options["text"])}
+    own: Values = tables.with_columns(options) | {"text": str(options["text"])}
     if "characters" in own:
         own["characters"] = _by_name.meant("characters", own["characters"], False)
     of_texts = {"text", "client", "vocabulary", "length", "characters"}

@@ -164,7 +164,8 @@ def of_parties(source: Any, test: Any, options: Values, kept: "Rules | None", *,
     words = [*train.words, *{own["label"]} & {*named}]
     if isinstance(test, dict) and are_several(test):
         only = [name for name in train.frame if name != id]
-        test = _parties.joined(test, words=words, only=only, **of_files | {"leave_out": ()}).frame
+        of_test: Values = of_files | {"leave_out": ()}
+        test = _parties.joined(test, words=words, only=only, **of_test).frame
     table, test, _ = read(train.frame.drop(columns=id), test, own | {"words": words}, kept=kept)
     read_columns = table.rules.columns if table.rules else ()
     columns = {party: [name for name in names if name in read_columns] for party, names in train.columns.items()}
@@ -224,7 +225,8 @@ def _public_table(path: Any, options: Values, *, needs_features: bool) -> "Table
     except ValueError:
         if "client" not in options:
             raise
-        return data.read_table(path, needs_features=needs_features, **options | {"client": None})
+        without_client: Values = options | {"client": None}
+        return data.read_table(path, needs_features=needs_features, **without_client)
 
 
 def form_in(options: Values) -> Values:

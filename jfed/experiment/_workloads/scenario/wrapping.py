@@ -216,7 +216,8 @@ def _wrapped(plain: Workload, scenario: Scenario, request: Request) -> InScenari
 
 
 def _clients(plain: Clients, scenario: Scenario) -> ScenarioClients:
-    return ScenarioClients(**vars(plain) | {"number": len(scenario.clients)}, scenario=scenario)
+    fields: dict[str, Any] = vars(plain) | {"number": len(scenario.clients)}
+    return ScenarioClients(**fields, scenario=scenario)
 
 
 def _without_unseen(workload: InScenario) -> Workload:

@@ -233,7 +233,7 @@ def workload(request: Request, *, merges_lora: bool = True) -> _Language:
         clients = _streamed(request, clients, text.train if text.has_clients else text.train.divided(clients.number))
     elif text.validation is not None and "validation" not in request.options:
         clients = dataclasses.replace(clients, validation=text.validation.population(text.tested).examples)
-    fields = vars(plain) | {
+    fields: dict[str, Any] = vars(plain) | {
         "clients": clients,
         "text": text,
         "merges_lora": merges_lora,
