@@ -27,8 +27,8 @@ from jfed import mesh, models, report, run, tree
 DEVICES = 8
 LLAMA = {"model_type": "llama", "hidden_size": 512, "intermediate_size": 1376, "num_hidden_layers": 4}
 LLAMA |= {"num_attention_heads": 8, "vocab_size": 24_000}
-# Its state has 75 MB. Below 64 MiB, a run keeps copies of the state, so that checkpoints are written beside its rounds.
-SMALL = {"hidden_size": 128, "intermediate_size": 64, "num_hidden_layers": 1}
+# Its weights have 70 MB. Below 64 MiB, one device draws all weights, and a run keeps copies of its state.
+SMALL = {"hidden_size": 352, "intermediate_size": 64, "num_hidden_layers": 1}
 RUN: dict[str, Any] = {"length": 32, "batch_size": 8, "local_steps": 2, "rounds": 2, "seeds": 1, "test_tokens": 512}
 
 
