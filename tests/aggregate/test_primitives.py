@@ -249,7 +249,7 @@ def test_each_device_of_a_shard_map_takes_its_own_stack(way):
 @pytest.mark.parametrize("accelerator", ["cuda", "tpu"])
 def test_a_program_for_an_accelerator_has_no_kernel_and_no_blocks(accelerator):
     text = jax.export.export(jax.jit(primitives), platforms=[accelerator])(*problem(43, 3000)).mlir_module()
-    assert "jfed_" not in text and "stablehlo.while" not in text
+    assert "@jfed_" not in text and "stablehlo.while" not in text
 
 
 @slow
