@@ -9,11 +9,11 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import ClosedJaxpr, Literal
 
 from jfed import _unread, messages, tree
 from jfed._distributed import _scheduler
-from jfed._jax import compatibility
+from jfed._jax import bodies, compatibility
 from jfed.core import Tree
 
 _LARGE = 10**8  # bytes of a frozen model
@@ -44,9 +44,15 @@ def warn_of_copies(where: str, frozen: Tree) -> None:
         )
 
 
-def exist() -> bool:
-    """Whether any declared array lives."""
-    return bool(_SPLIT)
+def are_in(program: ClosedJaxpr) -> bool:
+    """Whether a program closes over a declared array, also within its calls and loops."""
+    if not _SPLIT:
+        return False
+    eqns = bodies.equations(program.jaxpr)
+    programs = [program, *(body for eqn in eqns for body in bodies.held(eqn))]
+    constants = [x for one in programs for x in getattr(one, "consts", ())]
+    literals = [atom.val for eqn in eqns for atom in eqn.invars if isinstance(atom, Literal)]
+    return any(id(x) in _SPLIT for x in (*constants, *literals))
 
 
 def lie_on(mesh: Any) -> bool:

@@ -5,10 +5,13 @@ import jax.extend
 import numpy as np
 import optax
 import pytest
+from helpers import tiny_models
+from helpers.small_comparisons import cells_of
 
-from jfed import checkpoint, clients, report, run
+from jfed import checkpoint, clients, mesh, models, report, run
 from jfed._distributed import _processes
 from jfed._training import _choices
+from jfed.experiment.training import _checks, _seeds
 from jfed.run import _together
 
 Y = np.arange(80) % 2
@@ -68,6 +71,17 @@ def test_seeds_go_on_in_the_program_that_they_began_with_when_others_are_added(f
     assert list(dict.fromkeys(map(len, calls))) == sizes and calls[-2:] == [[0, 0, 0], [2, 2, 2]]
 
 
+@pytest.fixture
+def split_model():
+    return models.lora(*models.pretrained(tiny_models.FOLDER / "llama", mesh=mesh.make(2, ("model",))), rank=2)
+
+
+@pytest.mark.slow
+def test_a_split_model_that_a_comparison_does_not_use_leaves_its_seeds_in_one_program(split_model, tmp_path, calls):
+    compared(tmp_path / "run", rounds=2)
+    assert calls == [[0, 0, 0]]
+
+
 @pytest.mark.slow
 def test_seeds_train_alone_if_a_check_of_the_device_has_timed_another_width(tmp_path, calls, monkeypatch):
     monkeypatch.setattr(_choices, "of_job", lambda work, shared: _choices.Choice("", "", width=2, in_place_of=4))
@@ -108,3 +122,12 @@ def test_jobs_of_one_seed_each_have_the_bits_of_the_whole_comparison(tmp_path):
         run.compare(["scaffold"], "logistic_regression", ROWS, ROWS, out=tmp_path / "jobs", every=2, **options)
     found = compared(tmp_path / "jobs", rounds=2, resume=True)
     np.testing.assert_array_equal(found, compared(tmp_path / "whole", rounds=2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("around", [lambda loss: loss, jax.jit], ids=["plain", "jit"])
+def test_a_run_that_reads_a_split_model_needs_its_own_mesh(around, split_model):
+    tokens = np.random.default_rng(0).integers(3, 20, (12, 7))
+    rows, loss = {"x": tokens, "y": tokens}, around(models.cross_entropy(split_model))
+    (cell,) = cells_of(["fedavg"], train=rows, test=rows, model=split_model, loss=loss)
+    assert _seeds._needs_more(_checks.traced(cell, "loss", 1), "device")

@@ -199,4 +199,18 @@ FAULTS = [
         "if False and",
         "tests/experiment/test_protections.py -k loses_the_updates",
     ),
+    Fault(
+        "shards: any split model in the process parts the seeds",
+        "jfed/_distributed/_closures.py",
+        "    return any(id(x) in _SPLIT for x in (*constants, *literals))",
+        "    return True",
+        "tests/experiment/test_seeds_in_one_program.py -k split_model",
+    ),
+    Fault(
+        "shards: the split model of a run is overlooked",
+        "jfed/experiment/training/_seeds.py",
+        " or traced.has_shards",
+        "",
+        "tests/experiment/test_seeds_in_one_program.py -k split_model",
+    ),
 ]

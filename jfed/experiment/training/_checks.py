@@ -11,7 +11,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr
 
 from jfed import _validate, clients, messages, metrics, tree
-from jfed._distributed import _processes
+from jfed._distributed import _closures, _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest
 from jfed._programs import _inventory
@@ -57,6 +57,7 @@ class Traced:
     evaluated: tuple[str, ...] = dataclasses.field(default=(), compare=False)  # the names of its metrics
     model: str = ""  # as in `Fingerprint`
     eager: str = ""  # what of it runs in plain Python, in words for a table of times
+    has_shards: bool = False  # whether it reads a frozen model that is split over devices
 
 
 class _Run(NamedTuple):
@@ -86,7 +87,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             first.with_values({name: value}).made()
     digests, suffix, has_float_arguments = list[object](), "", True
     untraced: tuple = ()
-    voided = cell.voided
+    voided, has_shards = cell.voided, False
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
@@ -110,6 +111,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             _effects.report([*events, *witness.expected(one, parts.algorithm)])
         _effects.report(witness.of_own_tests(one, parts.algorithm, means))
         has_float_arguments &= bool(floats.for_method)
+        has_shards |= _closures.are_in(program)
         _check_devices(program)
         parts.check()
         if cell.workload.has_own_batches and "sampler" in cell.given:
@@ -153,6 +155,7 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         evaluated=tuple(means),
         model=model,
         eager=("the server and the clients" if declaration.is_eager else "the server") * declaration.in_python,
+        has_shards=has_shards,
         parts=parts if is_trained_so and not _sharing.own_functions(cell) else None,
     )
 

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 
 from jfed import _machine, clients, messages, tree
-from jfed._distributed import _closures, _processes, _sigterm
+from jfed._distributed import _processes, _sigterm
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
 from jfed._training import _choices
@@ -143,7 +143,7 @@ def in_turns(runs: Sequence[Generator]) -> None:
 def _needs_more(traced: Traced, client_state: str) -> bool:
     """Whether a run needs the host or a mesh of its own."""
     place, _ = parsed("compare", client_state)
-    return place not in ("auto", "device") or _closures.exist() or traced.program.endswith(CALLS_HOST)
+    return place not in ("auto", "device") or traced.has_shards or traced.program.endswith(CALLS_HOST)
 
 
 def _is_small(cell: Cell) -> bool:
