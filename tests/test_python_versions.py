@@ -1,12 +1,14 @@
 """A folder describes the user's code alike in every version of Python, so it resumes in another one."""
 
 import copy
+import math
 import shutil
 from pathlib import Path
 
 import pytest
 from released import closures
 
+from jfed import messages
 from jfed._user_code import _variables
 from jfed.algorithms._python._references import References
 from jfed.experiment import _source_text
@@ -84,24 +86,33 @@ def of_python_3_11(tmp_path):
     return tmp_path
 
 
-def test_functions_with_types_and_parts_of_python_resume_a_folder_of_python_3_11(of_python_3_11):
-    resumed = closures.losses(closures.METHODS, of_python_3_11 / "stored", 3)
+def test_unedited_functions_resume_a_folder_of_python_3_11_and_a_closure_over_parts_of_python_warns(of_python_3_11):
+    with pytest.warns(messages.RunChanged, match="runs of closure .* or only the version of Python") as caught:
+        resumed = closures.losses(closures.METHODS, of_python_3_11 / "stored", 3)
+    assert sum(one.category is messages.RunChanged for one in caught) == 1
     assert resumed == pytest.approx(closures.read_later(of_python_3_11), rel=1e-5)
 
 
-@pytest.mark.parametrize(
-    ("edited", "message"),
-    [
-        (closures.with_closure(mu=0.2), r"\(mu was 0.1, is 0.2\) since .* were trained. To continue"),
-        (closures.with_closure(duplicate=copy.copy), r"\(the value of duplicate\) .* another version of Python"),
-    ],
-    ids=["a number", "a function"],
-)
-def test_an_edited_function_does_not_resume_a_folder_of_python_3_11(edited, message, of_python_3_11):
-    with pytest.raises(ValueError, match=message):
-        closures.losses({"closure": edited}, of_python_3_11 / "stored", 3)
+EDITED = {
+    "a number": {"closure": closures.with_closure(mu=0.2)},
+    "a function": {"closure": closures.with_closure(duplicate=copy.copy)},
+    "a new key": {"options": closures.with_options({"mu": 5.0})},
+    "its own helper": {"unions": closures.with_unions},
+}
 
 
-def test_the_helper_of_a_method_does_not_resume_its_folder_of_python_3_11(of_python_3_11):
-    with pytest.raises(ValueError, match=r"\(method was 'around_unions "):
-        closures.losses({"unions": closures.with_unions}, of_python_3_11 / "stored", 3)
+@pytest.mark.parametrize("name", EDITED)
+def test_an_edited_function_does_not_resume_a_folder_of_python_3_11(name, of_python_3_11):
+    with pytest.raises(ValueError, match=r"has changed \(method was .* another version of Python"):
+        closures.losses(EDITED[name], of_python_3_11 / "stored", 3)
+
+
+def test_an_edit_that_only_the_closure_shows_gets_a_warning(of_python_3_11):
+    with pytest.warns(messages.RunChanged, match="a value in the closure of `method`"):
+        closures.losses({"options": closures.with_options({}, numbers=math)}, of_python_3_11 / "stored", 2)
+
+
+def test_a_private_run_does_not_resume_with_a_closure_that_cannot_be_checked(of_python_3_11):
+    pytest.importorskip("dp_accounting")
+    with pytest.raises(ValueError, match=r"has changed \(method was .* trained these runs. To train it anew"):
+        closures.losses({"closure": closures.with_closure()}, of_python_3_11 / "private", 2, privacy="central:8")

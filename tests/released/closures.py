@@ -46,17 +46,24 @@ def with_closure(mu=0.1, duplicate=copy.deepcopy, modes=Mode):
     return method
 
 
+def with_options(chosen, numbers=np):
+    def method(work, **options):
+        return algorithms.fedprox(work, mu=float(numbers.sqrt(chosen.get("mu", 0.01))), **options)
+
+    return method
+
+
 def around_unions(work, **options):
     return with_unions(work, **options)
 
 
-METHODS = {"unions": around_unions, "closure": with_closure()}
+METHODS = {"unions": around_unions, "closure": with_closure(), "options": with_options({})}
 
 
-def losses(methods, out, rounds):
+def losses(methods, out, rounds, **options):
     """The last loss of each method."""
     given = {"test": 0.25, "num_clients": 3, "cohort": 2, "every": 1, "seeds": 1, "client_map": clients.lanes(1)}
-    result = run.compare(methods, "mlp:4", ROWS, rounds=rounds, out=out, resume=True, **given)
+    result = run.compare(methods, "mlp:4", ROWS, rounds=rounds, out=out, resume=True, **given, **options)
     return {label: float(result[label]["loss"][0, -1]) for label in methods}
 
 
@@ -68,6 +75,7 @@ def read_later(folder):
 if __name__ == "__main__":
     folder = Path(sys.argv[1])
     losses(METHODS, folder / "stored", 2)
+    losses({"closure": with_closure()}, folder / "private", 2, privacy="central:8")
     with tempfile.TemporaryDirectory() as other:
         later = losses(METHODS, shutil.copytree(folder / "stored", Path(other, "later")), 3)
     (folder / "later.json").write_text(json.dumps(later))

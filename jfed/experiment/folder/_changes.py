@@ -9,7 +9,8 @@ learn it when they are resumed. Their runs of `dp_fedavg` then also get the epsi
 has one, in all rows.
 
 The checksum of a user's function in the config may change with the version of Python, since it has all of the closure,
-with the source of Python's own functions and types. In a folder of another Python, `source` alone decides.
+with the source of Python's own functions and types. In a folder of another Python, a run without differential privacy
+therefore only gets a warning if that checksum differs and `source` does not.
 """
 
 import math
@@ -68,7 +69,7 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
             f"{' '.join(filter(None, sentences))}"
         )
     doubts = _revisions.since(old.revisions, new.revisions)
-    doubts += [] if changes else _of_untraced(old, new)
+    doubts += [] if changes else _doubts_of_code(cell, stored, current)
     if doubts and not accept:
         messages.warn(
             messages.RunChanged,
@@ -92,9 +93,8 @@ def _hint_on_python(cell: Cell, old: Fingerprint, changes: list[str]) -> str:
 def has_changed(cell: Cell, stored: Description, current: Description) -> bool:
     """Whether `check` would refuse a cell or warn of it; the arguments are those of `differences`."""
     old, new = stored.fingerprint, current.fingerprint
-    return bool(
-        differences(cell, stored, current) or _revisions.since(old.revisions, new.revisions) or _of_untraced(old, new)
-    )
+    revisions = _revisions.since(old.revisions, new.revisions)
+    return bool(differences(cell, stored, current) or revisions or _doubts_of_code(cell, stored, current))
 
 
 def switched_off(cell: Cell, first: Mapping[str, Any], second: Mapping[str, Any]) -> set[str]:
@@ -135,8 +135,7 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     was = _without_harmless(
         cell, stored.config, current.config, is_same_program and not old.program.endswith(CALLS_HOST)
     )
-    if not old.is_of_this_python:
-        was |= {name: current.config[name] for name in _functions_in_source(cell, stored) if name in current.config}
+    was |= {name: current.config[name] for name in _unverified_closures(cell, stored, current)}
     if stored.blueprint is not None and stored.blueprint.remat != cell.workload.blueprint.remat:
         as_stored = cell.workload.with_blueprint({"remat": stored.blueprint.remat}).model
         was["model"] = current.config["model"] if was["model"] == _described.described(as_stored) else was["model"]
@@ -150,11 +149,17 @@ def differences(cell: Cell, stored: Description, current: Description) -> list[s
     return _of_code(cell, old, new) or ["the shapes of its state"] * (not _has_same_shapes(old, new))
 
 
-def _functions_in_source(cell: Cell, stored: Description) -> list[str]:
-    """The options that are a function of the user's, if a folder has the same name for it, and its source."""
-    values, source = _identity.values_in_source(cell), stored.fingerprint.source or {}
-    functions = {name: x for name, x in values.items() if is_users_function(x) and entry_of(x) in source}
-    return [name for name, x in functions.items() if str(stored.config.get(name)).startswith(f"{x.__name__} ")]
+def _unverified_closures(cell: Cell, stored: Description, current: Description) -> list[str]:
+    """The options that are a user's function whose checksum differs, perhaps only because Python does."""
+    was, now = stored.fingerprint.source or {}, current.fingerprint.source or {}
+    # One-sided entries count here: `options.get("mu")` reads `options` until that has the key, and then `options.mu`.
+    has_same_source = all(name in was and _is_same_entry(name, was[name], x) for name, x in now.items())
+    if stored.fingerprint.is_of_this_python or cell.private is not None or not has_same_source:
+        return []
+    values = _identity.values_in_source(cell)
+    functions = {name: x for name, x in values.items() if is_users_function(x) and entry_of(x) in was}
+    renewed = [name for name in functions if name in current.config and stored.config.get(name) != current.config[name]]
+    return [name for name in renewed if str(stored.config.get(name)).startswith(f"{functions[name].__name__} ")]
 
 
 def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
@@ -175,6 +180,13 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
     changes = _in_common(old.source or {}, source) or _in_common(old.model_source, new.model_source)
     return changes or [of_program] * is_comparable
+
+
+def _doubts_of_code(cell: Cell, stored: Description, current: Description) -> list[str]:
+    """The differences that may or may not change a result."""
+    closures = _unverified_closures(cell, stored, current)
+    of_python = [f"a value in the closure of `{name}`, or only the version of Python" for name in closures]
+    return _of_untraced(stored.fingerprint, current.fingerprint) + of_python
 
 
 def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:
