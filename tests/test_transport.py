@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 import time
+from multiprocessing.connection import answer_challenge, deliver_challenge
 
 import jax.numpy as jnp
 import numpy as np
@@ -110,14 +111,35 @@ def test_who_has_another_key_a_reason_against_it_or_no_manners_is_turned_away():
     assert all(words in told for words in ("another authkey", "process 1 was turned away: it is odd", "ignored"))
 
 
-def test_a_member_replaces_another_of_its_number_which_is_told():
-    with Server() as server, server.join() as old:
-        first = server.line_of(0)
-        with server.join() as new:
-            assert "another process has joined with the same number" in old.receive().text()
+def test_a_member_keeps_its_number_while_it_lives_and_no_longer():
+    with Server() as server:
+        with server.join() as old:
+            first = server.line_of(0)
+            with server.join() as new:
+                assert new.receive().kind == _transport.TAKEN
+            first.post(_transport.REQUEST, 4)
+            assert old.receive().number == 4
+        with server.members.changed, server.join() as new:
+            assert server.members.changed.wait_for(lambda: server.members.lines.get(0, first) is not first, 10)
             server.members.drop(0, first)  # too late: this is not its connection any more
-            server.line_of(0).post(_transport.REQUEST, 4)
-            assert new.receive().number == 4
+            server.line_of(0).post(_transport.REQUEST, 5)
+            assert new.receive().number == 5
+
+
+def test_a_process_that_would_not_encrypt_is_turned_away():
+    with Server() as server, _transport.Line(socket.create_connection(server.address), 10) as line:
+        answer_challenge(line, KEY)
+        deliver_challenge(line, KEY)
+        line.post(_transport.HELLO)
+        assert "without encryption" in line.receive().text() and not server.members.lines
+
+
+def test_neither_side_reads_a_long_message_unless_it_expects_one():
+    with Server() as server, server.join() as end:
+        for sender, receiver in ((end, server.line_of(0)), (server.line_of(0), end)):
+            sender._session.write(struct.pack("!i", 2**30))
+            with pytest.raises(OSError, match=f"a message of {2**30} bytes"):
+                receiver.receive()
 
 
 def test_an_answer_to_no_request_is_an_error_of_the_other_side():

@@ -1,10 +1,9 @@
 """Messages of bounded length on a socket, with or without TLS.
 
-Each follows its length as in `multiprocessing.connection`, by which earlier versions read and write them.
+Each follows its length, as in `multiprocessing.connection`.
 """
 
 import io
-import math
 import mmap
 import os
 import ssl
@@ -37,7 +36,7 @@ class Frames(Connection):
       limit: the bytes of the longest message that is read.
     """
 
-    limit: float = math.inf
+    limit: float = 2**24
     _session: _tls.Session | None = None
 
     def encrypt(self, context: ssl.SSLContext, host: str | None = None) -> None:
@@ -47,6 +46,10 @@ class Frames(Connection):
     def certified_name(self) -> str | None:
         """The common name in the other side's certificate, if it has shown one that TLS has verified."""
         return None if self._session is None else self._session.certified_name()
+
+    def is_pinned(self) -> bool:
+        """Whether that certificate is itself trusted, and not only signed by one that is."""
+        return self._session is not None and self._session.is_pinned()
 
     def send_bytes(self, data: bytes) -> None:  # type: ignore[override]
         """Sends one message."""

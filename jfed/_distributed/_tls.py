@@ -1,5 +1,6 @@
-"""TLS for the connections of `_transport`, by Python's `ssl`."""
+"""TLS for the connections of `_transport`, by Python's `ssl`: with certificates, or with a pre-shared key."""
 
+import hashlib
 import os
 import ssl
 import threading
@@ -11,6 +12,21 @@ from jfed._storage import _files
 File = str | os.PathLike
 
 _CHUNK = 2**18  # bytes that are encrypted or read at once
+
+
+def of_key(authkey: bytes, *, is_server: bool) -> ssl.SSLContext:
+    """The context of a side that shows no certificate, and accepts only another side that has the same key."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    key = hashlib.sha256(authkey).digest()  # OpenSSL limits its length
+    if is_server:
+        context.num_tickets = 0
+        context.set_psk_server_callback(lambda identity: key)
+    else:
+        # A server may ignore the key and show a certificate. So one is still required, and none is trusted.
+        context.check_hostname = False
+        context.set_psk_client_callback(lambda hint: ("jfed", key))
+    return context
 
 
 def of_server(where: str, tls: tuple[File, File] | ssl.SSLContext) -> ssl.SSLContext:
@@ -132,6 +148,10 @@ class Session:
         subject: Any = (self._tls.getpeercert() or {}).get("subject", ())
         names = [value for part in subject for field, value in part if field == "commonName"]
         return names[0] if len(names) == 1 else None
+
+    def is_pinned(self) -> bool:
+        """Whether the other side's certificate is itself trusted, and not only signed by one that is."""
+        return len(self._tls.get_verified_chain()) == 1
 
     def has_bytes(self) -> bool:
         """Whether bytes have left the stream that `read` has not returned yet."""

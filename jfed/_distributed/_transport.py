@@ -2,7 +2,8 @@
 
 `parallel.run_server` and `deploy.listen` use it, and each defines what requests and answers contain. Both sides prove a
 common key by the challenges of `multiprocessing.connection`. Messages are a header of sixteen bytes and raw bytes; they
-are no pickles, and are encrypted only with `tls`.
+are no pickles, and all are encrypted by TLS. With certificates, TLS comes first. Without, the common key is its
+pre-shared key, and the challenges come first, since their failure names its cause.
 
 Every wait ends: at once if the other process dies, within a minute if its machine does, else after some seconds without
 any byte. For POSIX systems only, where SO_RCVTIMEO and SO_SNDTIMEO take two C longs.
@@ -17,16 +18,17 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import answer_challenge, deliver_challenge, wait
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from jfed._distributed import _tls
 from jfed._distributed._frames import Frames, Nonsense
 
-HELLO, REQUEST, ANSWER, REFUSED, DONE, _ALIVE, COMPILES = (bytes([i]) for i in range(7))
+HELLO, REQUEST, ANSWER, REFUSED, DONE, _ALIVE, COMPILES, TAKEN, _ENCRYPTS = (bytes([i]) for i in range(9))
 LOST = (EOFError, OSError)
 """Errors of reading and writing: the other process is gone, silent for too long, or uses another protocol."""
 
@@ -36,12 +38,13 @@ Parts = list[bytes | memoryview]
 _HEADER = struct.Struct("<cxxxId")  # kind, number, value
 _LENGTH = struct.Struct("<I")
 _HANDSHAKE = 10.0  # seconds
-_HELLO = 2**24  # bytes of a greeting, at most
-_ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without TLS
+_UNREAD = 2**20  # bytes that are thrown away at once
+_ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without a certificate's TLS
 _TAKEN = (
-    "another process has joined with the same number or name, so the earlier process was disconnected. Give each "
-    "process its own number or name, and restart the earlier one."
+    "another process is connected with the same number or name, and the server goes on with that one. Give each "
+    "process its own number or name, or stop the earlier process first."
 )
+_UNENCRYPTED = "its version of jfed sends messages without encryption. Install the server's version on that machine."
 _BOTH_TLS = "Give tls= on both sides, with certificates that the other side trusts."
 _CREDENTIAL = (
     "A server with authority= also needs a node's credential= to be a valid certificate signed by that authority."
@@ -50,6 +53,8 @@ _GOODBYE = 5.0  # seconds that members have to close their connections
 _BEAT = 0.5  # seconds between messages of a member that compiles
 _PROBES = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
 """Seconds, and a count, by which systems notice that the other machine is gone; each knows some of these."""
+SILENCE = 45
+"""The seconds after which these probes give up."""
 _AWAY = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT}  # as while a machine restarts
 
 
@@ -80,6 +85,7 @@ class Line(Frames):
         super().__init__(plug.detach())
         self._sending, self._closing = threading.Lock(), threading.Lock()
         self.unanswered = 0  # requests sent that have no answer yet
+        self.has_rival = False  # whether a second process has tried to join with its number
         self.too_late: Callable[[int], None] = lambda number: None  # called when the other end's `give_up` is read
         self.be_patient(patience)
 
@@ -143,27 +149,29 @@ class Line(Frames):
             message = self.receive()
         return message
 
-    def turn_away(self, why: str) -> bool:
-        """Tells the other process why, and closes the connection; False if the process is gone already."""
-        alive = self._sending.acquire(blocking=False)  # else a message has been stuck
-        if alive:
-            try:
-                with self._plug() as plug, contextlib.suppress(BlockingIOError):
-                    alive = plug.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) != b""
-                self.send_bytes(_HEADER.pack(REFUSED, 0, 0.0) + why.encode())
-            except (*LOST, TypeError):  # closed meanwhile
-                alive = False
-            finally:
-                self._sending.release()
-        self.close()
-        return alive
+    def is_gone(self) -> bool:
+        """Whether the other process is known to be dead. Sends a sign of life, whose failure a later call shows."""
+        if not self._sending.acquire(blocking=False):  # a message is on its way, whose sender notices a failure
+            return False
+        try:
+            with self._plug() as plug, contextlib.suppress(BlockingIOError):
+                if hasattr(socket, "TCP_USER_TIMEOUT"):  # `_PROBES` rest while bytes wait to be acknowledged
+                    plug.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENCE)
+                if not plug.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
+                    return True
+            self.send_bytes(_HEADER.pack(_ALIVE, 0, 0.0))
+        except (*LOST, TypeError):  # closed meanwhile
+            return True
+        finally:
+            self._sending.release()
+        return False
 
     def linger(self) -> None:
         """Reads until the other process leaves: to close a socket with unread bytes would lose the last ones sent."""
         deadline = time.monotonic() + _GOODBYE
         with contextlib.suppress(*LOST):
             while wait([self], max(deadline - time.monotonic(), 0.0)) and time.monotonic() < deadline:
-                self._read_socket(_HELLO)
+                self._read_socket(_UNREAD)
 
     @contextlib.contextmanager
     def compiling(self) -> Iterator[None]:
@@ -205,10 +213,13 @@ def join(
     timeout: float,
     hello: tuple[int, float, bytes],
     tls: ssl.SSLContext | None = None,
+    servers: Collection[str] | None = None,
 ) -> Line:
     """Joins a server as the member with the number `hello[0]`; it also sends the server the rest of `hello`.
 
     Waits `timeout` seconds until the server listens, even if it restarts meanwhile, and then for each of its messages.
+    An authority may have signed the certificates of other members too, so `servers` lists the common names of which
+    the server's must have one, unless `tls` trusts that very certificate.
 
     Raises:
       ConnectionError: if no server answers, or it has another key, or a certificate that `tls` does not trust.
@@ -222,9 +233,20 @@ def join(
                 if tls is not None:
                     line.encrypt(tls, address[0])
                 elif line.is_asked_for_tls():
+                    refusal = "the server there has a certificate. Give tls= the PEM file of that certificate."
+                    break
+                if servers is not None and not line.is_pinned() and (name := line.certified_name()) not in servers:
+                    refusal = (
+                        f"the certificate there has the common name {name!r}, and not {next(iter(servers))!r}, so it "
+                        "may be another node's. Give the server its own certificate, or, if this is it, give "
+                        f"run_node server_name={name!r}."
+                    )
                     break
                 answer_challenge(line, authkey)
                 deliver_challenge(line, authkey)
+                if tls is None:
+                    line.post(_ENCRYPTS)
+                    line.encrypt(_tls.of_key(authkey, is_server=False), address[0])
                 line.post(HELLO, *hello)
                 failed.pop_all()
                 return line
@@ -239,16 +261,15 @@ def join(
                 "subjectAltName."
             ) from None
         except ssl.SSLError as error:
-            raise ConnectionError(f"{where}: TLS has failed ({error.reason}). {_BOTH_TLS} {_CREDENTIAL}") from None
+            cure = "Install the same version of jfed on both sides." if tls is None else f"{_BOTH_TLS} {_CREDENTIAL}"
+            raise ConnectionError(f"{where}: TLS has failed ({error.reason}). {cure}") from None
         except LOST as error:
             may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
             if not may_return or time.monotonic() > deadline:
                 cure = "Start the server first, or correct the address"
                 raise ConnectionError(f"{where}: no server answers there ({error}). {cure}.") from None
             time.sleep(0.05)
-    raise ConnectionError(
-        f"{where}: the server there accepts only TLS connections. Give tls= the PEM file of the server's certificate."
-    )
+    raise ConnectionError(f"{where}: {refusal}")
 
 
 class Members:
@@ -274,10 +295,11 @@ class Members:
     ):
         """Starts to accept members at a listening socket.
 
-        `admit` is `(hello, lines) -> reason` to refuse a member, or ""; one whose number is taken replaces the other.
+        `admit` is `(hello, lines) -> reason` to refuse a member, or "". While a member lives, any other process with
+        its number gets a message of the kind `TAKEN`.
         `tell` is called with a line of text about each process that was turned away. `patience` is that of `Line`.
         `beat` is the number of seconds between signs of life, for members that wait for long with little patience.
-        With `tls`, all connections are encrypted. `identify` is `(number, common name of its certificate) -> reason`,
+        `tls` has the server's certificate. `identify` is `(number, common name of its certificate) -> reason`,
         like `admit` and before it.
         """
         self.lines: dict[int, Line] = {}
@@ -353,35 +375,29 @@ class Members:
         with contextlib.ExitStack() as refused:
             line = refused.enter_context(Line(plug, _HANDSHAKE))
             try:
-                if self._tls is not None:
-                    if not line.poll(_HANDSHAKE):
-                        self._tell(f"a process without TLS was turned away. {_BOTH_TLS}")
-                        line.send_bytes(_ONLY_TLS)
-                        return
-                    line.encrypt(self._tls)
-                deliver_challenge(line, self._authkey)
-                answer_challenge(line, self._authkey)
-                line.limit = _HELLO
+                if not self._is_secured(line):
+                    return
                 hello = line.receive()
-                line.limit = math.inf
                 if hello.kind != HELLO:
                     raise OSError("no greeting")
+                why = self._identify(hello.number, line.certified_name())
+                if not why and (old := self.lines.get(hello.number)) is not None and old.is_gone():
+                    self.drop(hello.number, old)
                 with self.changed:
                     if self._door is None:
                         return
-                    why = self._identify(hello.number, line.certified_name()) or self._admit(hello, self.lines)
-                    if not why:
-                        old = self.lines.pop(hello.number, None)
+                    old = None if why else self.lines.get(hello.number)
+                    if old is None and not (why := why or self._admit(hello, self.lines)):
                         line.be_patient(self._patience)
                         self.lines[hello.number] = line
                         refused.pop_all()
                         self.changed.notify_all()
-                if not why:
-                    if old is not None and old.turn_away(_TAKEN):
-                        self._tell(f"process {hello.number}: {_TAKEN}")
-                    return
-                line.post(REFUSED, payload=why.encode())
-                self._tell(f"process {hello.number} was turned away: {why}")
+                        return
+                line.post(REFUSED if old is None else TAKEN, payload=(why or _TAKEN).encode())
+                if old is None or not old.has_rival:
+                    self._tell(f"process {hello.number} was turned away: {why or _TAKEN}")
+                if old is not None:
+                    old.has_rival = True
             except AuthenticationError:
                 self._tell(
                     "a process with another authkey was turned away. Give that process the same authkey as the server."
@@ -395,6 +411,24 @@ class Members:
                     "the server ignored a connection that did not follow the protocol of this version of jfed. If that "
                     "was one of your processes, install the same version of jfed there."
                 )
+
+    def _is_secured(self, line: Line) -> bool:
+        """Checks the key of a process and starts TLS; False if the process does not encrypt as this server does."""
+        if self._tls is not None:
+            if not line.poll(_HANDSHAKE):
+                self._tell(f"a process without tls= was turned away. {_BOTH_TLS}")
+                line.send_bytes(_ONLY_TLS)
+                return False
+            line.encrypt(self._tls)
+        deliver_challenge(line, self._authkey)
+        answer_challenge(line, self._authkey)
+        if self._tls is None:
+            if line.receive().kind != _ENCRYPTS:
+                self._tell(f"a process was turned away: {_UNENCRYPTED}")
+                line.post(REFUSED, payload=_UNENCRYPTED.encode())
+                return False
+            line.encrypt(_tls.of_key(self._authkey, is_server=True))
+        return True
 
     def _reassure(self) -> None:
         while not self._over.wait(self.beat):
@@ -413,6 +447,11 @@ def check_key(where: str, authkey: bytes, least: int) -> None:
             f"{where}(authkey of {given}): authkey must be a bytes object of length at least {least}. Make one with "
             "secrets.token_bytes(16), and give the same key to the server and to all processes that connect to it."
         )
+
+
+def most_bytes(arrays: Sequence[Any]) -> int:
+    """The length of a message with arrays of these shapes and dtypes, with room for a refusal or for wider dtypes."""
+    return 2**16 + sum(256 + 2 * x.size * x.dtype.itemsize for x in arrays)
 
 
 def packed(arrays: Sequence[np.ndarray]) -> bytes:

@@ -4,7 +4,7 @@ over           a client map that sends messages to nodes and waits for their ans
 population     the nodes' numbers of examples, for samplers
 Node           a client with its own rows, memory, secrets and terms
 here           nodes in the same process, to try a deployment
-listen         a server to which nodes connect over TCP, with or without TLS
+listen         a server to which nodes connect over TCP, with TLS
 run_node       connects a node to it; `serve` in earlier programs
 flower         nodes of Flower, a framework for deployments; needs `pip install "jfed[flower]"`
 
@@ -17,7 +17,7 @@ A node compares these with the server's on any versions and devices: shapes; the
 arguments of jfed's local training, compressors, secure sums and models; the numbers of an optax optimizer; the clipping
 norm, and the noise multiplier for the node's size. The `fewest` of a secure sum may differ, since the stricter one
 holds. Columns and classes of `data.read_table` are compared with those of the examples given to `population`, or else
-among the nodes. A node of 0.7 only compares whether there is noise and a secure sum, and a newer server says so.
+among the nodes.
 
 On other transports than `listen`, a silent node costs the timeout twice, and is then asked after 4, 8, 16 and every 32
 rounds. The server holds one message of each node, and all requests if each node gets its own, as in SCAFFOLD.

@@ -9,9 +9,10 @@ import jax
 import numpy as np
 
 from jfed import messages
+from jfed._distributed._transport import most_bytes
 from jfed._training import _columns
 from jfed.deploy import _notes, _works
-from jfed.deploy._request import Request, bounded, misfit, most_bytes
+from jfed.deploy._request import Request, bounded, misfit
 from jfed.deploy._works import tell
 
 Answers = dict[int, Sequence[np.ndarray]]
@@ -38,7 +39,7 @@ class Asker:
         self._rests = collections.Counter[int]()  # rounds until it is asked again
         self.passed_over = set[int]()
         self._refusal = ""  # the last warning of the transport
-        self._heard = set[tuple[int, messages.Doubt]]()
+        self._heard = set[tuple[int, str]]()
 
     def begin(self) -> None:
         """Forgets what belongs to an earlier run."""
@@ -149,10 +150,10 @@ class Asker:
             raise ValueError(
                 f"deploy.over: the nodes have tables that do not match, since {difference}. {_notes.READ_ALIKE}."
             )
-        for doubt in report.warnings:
-            if (client, doubt) not in self._heard:
-                self._heard.add((client, doubt))
-                _notes.warn_again(who, doubt)
+        for kind in report.warnings:
+            if (client, kind) not in self._heard:
+                self._heard.add((client, kind))
+                _notes.warn_again(who, kind)
 
     def _tell_silent(self, clients: Collection[int]) -> None:
         self.passed_over.update(clients)

@@ -4,7 +4,6 @@ import socket
 import ssl
 import threading
 import time
-import weakref
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -43,7 +42,7 @@ class Processes:
         Args:
           door: a socket that listens.
           authkey: the secret that nodes must prove.
-          tls: encrypts the connections.
+          tls: has the server's certificate.
           names: of the clients.
           checks_names: whether a node's certificate must have its name, or without `names` its number.
         """
@@ -51,7 +50,6 @@ class Processes:
         self._rows, self._say = dict[int, int](), _wire.Teller()
         self._has_answers = False
         self.names, self._checks_names = None if names is None else list(names), checks_names
-        self._attributes = weakref.WeakKeyDictionary[_transport.Line, int]()  # of a request, that each node reads
         self._members = _transport.Members(
             door, authkey, admit=self._admit, tell=self._say, tls=tls, identify=self._identify
         )
@@ -158,7 +156,7 @@ class Processes:
 
     def _post(self, line: _transport.Line, request: Request) -> None:
         line.limit = request._answer_bytes
-        line.post(_transport.REQUEST, *_wire.message_of(request, self._attributes.get(line, 0)))
+        line.post(_transport.REQUEST, *_wire.message_of(request))
 
     def _ask(
         self, client: int, line: _transport.Line, request: Request, timeout: float, others_done: threading.Event
@@ -192,10 +190,6 @@ class Processes:
                 deadline = time.monotonic() + timeout
             self._post(line, request)
             message = reply()
-            if message is not None and message.value == _wire.OFFERED:
-                self._attributes[line] = _wire.attributes_in(message)
-                self._post(line, request)
-                message = reply()
             if message is None:
                 line.give_up(request.number)  # at once: a server that starts again does not know who was late
                 return None

@@ -1,10 +1,11 @@
 """What a server and its nodes tell each other beside a work and its result, as JSON.
 
 Each request to train carries the server's `Offer`, so a node is checked whenever it is asked, on any transport. A node
-adds a `Report` as a last array to its answer, if it has something to say. Earlier versions ignore an offer.
+adds a `Report` as a last array to its answer, if it has something to say.
 """
 
 import contextlib
+import hashlib
 import json
 import math
 import threading
@@ -18,7 +19,7 @@ from jfed._training import _columns
 from jfed.deploy._declared import Declared
 from jfed.messages import Doubt
 
-_WARNINGS, _CHARACTERS = 20, 1000  # that a node reports, and of each
+_WARNINGS = 20  # kinds that a node reports
 
 REPORT_BYTES = _columns.MOST_BYTES + 2**18
 """The length of a report, at most."""
@@ -62,12 +63,11 @@ class Report(NamedTuple):
     """What a node says beside its answer."""
 
     columns: _columns.Columns = {}
-    warnings: Sequence[Doubt] = ()
+    warnings: Sequence[str] = ()  # the names of their categories; their texts may quote data
 
     def as_array(self) -> np.ndarray:
         """The form in which it travels."""
-        warnings = [(doubt.category, doubt.text[:_CHARACTERS]) for doubt in self.warnings[:_WARNINGS]]
-        return np.frombuffer(json.dumps({"columns": self.columns, "warnings": warnings}).encode(), np.uint8)
+        return np.frombuffer(json.dumps(self._asdict()).encode(), np.uint8)
 
 
 def report_in(array: np.ndarray) -> Report | None:
@@ -75,17 +75,39 @@ def report_in(array: np.ndarray) -> Report | None:
     try:
         report = Report(**_known(json.loads(np.asarray(array, np.uint8).tobytes()), Report._fields))
         columns = {leaf: list(map(str, names)) for leaf, names in report.columns.items()}
-        return Report(columns, [Doubt(str(category), str(text)) for category, text in report.warnings[:_WARNINGS]])
+        return Report(columns, [*map(str, report.warnings[:_WARNINGS])])
     except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
         return None
 
 
-def warn_again(who: str, doubt: Doubt) -> None:
-    """Raises the warning of a node at its server."""
-    category = getattr(messages, doubt.category, None)
+def warn_again(who: str, kind: str) -> None:
+    """Says at the server that a node has a warning of some category."""
+    category = getattr(messages, kind, None)
     if not (isinstance(category, type) and issubclass(category, messages.ResultInDoubt)):
         category = messages.ResultInDoubt
-    messages.warn(category, doubt.text if doubt.text.startswith(f"{who}: ") else f"{who}: {doubt.text}")
+    what = f"{who}: it has a warning of the kind {category.__name__}, whose text may quote its data and stays there"
+    messages.warn(category, what, "Read that warning in the node's own log")
+
+
+def without_words(columns: _columns.Columns) -> _columns.Columns:
+    """The names of a table's features and classes as they travel: one checksum stands for all words of a column.
+
+    >>> without_words({"x": ["age", "ward=east"], "y": []})["x"][0]
+    'age'
+    """
+
+    def of_leaf(names: list[str], is_label: bool) -> list[str]:
+        owners = ["label" if is_label else name.partition("=")[0] for name in names]
+        of_column: dict[str, list[str]] = {}
+        for owner, name in zip(owners, names, strict=True):
+            of_column.setdefault(owner, []).append(name)
+        sums = {owner: hashlib.sha256(json.dumps(own).encode()).hexdigest()[:8] for owner, own in of_column.items()}
+        return [
+            f"{owner}, with the categories #{sums[owner]}" if is_label or "=" in name else name
+            for owner, name in zip(owners, names, strict=True)
+        ]
+
+    return {leaf: of_leaf(names, leaf == _columns.CLASSES) for leaf, names in columns.items()}
 
 
 @contextlib.contextmanager

@@ -91,11 +91,6 @@ def bounded[Kind: Request](request: Kind, answer_bytes: float) -> Kind:
     return request
 
 
-def most_bytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
-    """The length of a message with these arrays, with room for a refusal or for wider dtypes."""
-    return 2**16 + sum(256 + 2 * x.size * x.dtype.itemsize for x in arrays)
-
-
 def misfit(arrays: Sequence[np.ndarray], like: Sequence[jax.ShapeDtypeStruct]) -> str:
     """Says why some arrays cannot stand for others, if they cannot."""
     for shape, expected in itertools.zip_longest(map(np.shape, arrays), (x.shape for x in like)):

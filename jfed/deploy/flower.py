@@ -26,9 +26,11 @@ If the app of a node fails, its error is on stderr, and the run ends if no other
 asked.
 """
 
+import contextlib
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -55,13 +57,15 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
 
     @app.query()
     def query(message: Any, context: Any) -> Any:
-        node = node_of(context)
+        with _unquoted():
+            node = node_of(context)
         metrics = flwr.MetricRecord({"client": node.client, "rows": node.rows})
         return flwr.Message(flwr.RecordDict({"node": metrics}), reply_to=message)
 
     @app.train()
     def train(message: Any, context: Any) -> Any:
-        node = node_of(context)
+        with _unquoted():
+            node = node_of(context)
         if message.content["request"]["work"].startswith(_works.MASKED):
             raise ValueError(
                 "flower.client_app: secure aggregation does not work over Flower, which starts a new process for each "
@@ -76,7 +80,8 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
             node.memory = _listed(context.state[_MEMORY])
         settings = message.content["request"]
         given = {name: settings[name] for name in _SETTINGS if name in settings}
-        sent = node.answer(Request("", _listed(message.content["arrays"]), 0, 0)._replace(**given))
+        with _unquoted(but=ValueError):  # which is a refusal, as on any transport
+            sent = node.answer(Request("", _listed(message.content["arrays"]), 0, 0)._replace(**given))
         if file is None:
             context.state[_MEMORY] = _record(flwr, node.memory)
         else:
@@ -84,6 +89,21 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
         return flwr.Message(flwr.RecordDict({"arrays": _record(flwr, sent)}), reply_to=message)
 
     return app
+
+
+@contextlib.contextmanager
+def _unquoted(but: type[Exception] | tuple[()] = ()) -> Iterator[None]:
+    """Flower sends the text of an app's error to the server, and that may quote the node's data."""
+    try:
+        yield
+    except but:
+        raise
+    except Exception as error:
+        tell(traceback.format_exc())
+        raise ValueError(
+            f"its app has raised a {type(error).__name__}, whose text may quote its data and stays there. Read it in "
+            "the log of that SuperNode."
+        ) from None
 
 
 def nodes(grid: Any, *, wait_for: int = 1, timeout: float = 600.0) -> "FlowerNodes":
@@ -156,7 +176,7 @@ class FlowerNodes:
           ValueError: if the app of a node fails, and no other node has answered when it was last asked.
         """
         flwr, ids = self._flwr, {client: self._ids[client] for client in requests if client in self._ids}
-        new: set[int] = set()
+        new, online = set[int](), set[int]()
         if (self._missing or not requests) and hasattr(self._grid, "get_node_ids"):  # some grids can only send
             online = self._online(timeout)
             new = online - self.clients.keys()
@@ -168,7 +188,7 @@ class FlowerNodes:
             contents[node] = "train", {"request": request, "arrays": _record(flwr, requests[client].arrays)}
         good, failed = self._replies(contents, timeout)
         for node in new & good.keys():
-            self._meet(node, good[node]["node"])
+            self._meet(node, good[node]["node"], online)
         self.clients.update(dict.fromkeys(new & failed.keys()))
         answers = {client: _listed(good[node]["arrays"]) for client, node in ids.items() if node in good}
         self._missing = (self._missing | requests.keys()) - answers.keys()
@@ -205,9 +225,13 @@ class FlowerNodes:
         errors = {reply.metadata.src_node_id: reply.error for reply in replies if reply.has_error()}
         return good, {node: error.reason for node, error in errors.items() if error.code not in _AWAY}
 
-    def _meet(self, node: int, reply: Mapping[str, Any]) -> None:
+    def _meet(self, node: int, reply: Mapping[str, Any], online: set[int]) -> None:
         """Notes which client a node is, by its answer to a query."""
         client = int(reply["client"])
+        if self._ids.get(client) in online and client in self._answering:
+            self.clients[node] = None
+            tell(f"a second node runs client {client}, and the server goes on with the first. Stop the second")
+            return
         if client in self._ids:
             tell(
                 f"node {client} has started again. If you did not restart it, two nodes have the same client number, "

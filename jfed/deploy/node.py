@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import functools
-import math
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -13,12 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _cpu, _validate, clients, messages
+from jfed._distributed._transport import most_bytes
 from jfed._gpu import compiler
 from jfed._programs import _frozen
 from jfed._training import _columns, _secrets
 from jfed.core import Cohort, Shared, Tree
 from jfed.deploy import _agreement, _in_python, _masking, _memory, _notes, _terms, _works
-from jfed.deploy._request import PER_ROUND, Request, misfit, most_bytes
+from jfed.deploy._request import PER_ROUND, Request, misfit
 from jfed.deploy._terms import who_is
 from jfed.deploy._works import KEPT, Asked, Make, asked, finished, flat, own, restored, shapes, tell, travelling
 from jfed.privacy.mechanisms import Mechanism
@@ -28,6 +28,11 @@ __all__ += ["asked", "finished", "flat", "own", "restored", "shapes", "tell", "t
 
 _ROOM = 2**24
 """Bytes of a request beyond its arrays, for the description of a frozen model and the shares of a secure sum."""
+
+UNKNOWN_BYTES = 2**27
+"""Bytes of a request whose arrays a node does not know in advance, such as the context of a round in Python."""
+
+_MODELS = 4  # in float64, that a round in Python may send beside those bytes
 
 
 class _Waiting(NamedTuple):
@@ -46,7 +51,8 @@ class Node:
     answers. A node that lacks the memory on which its server relies refuses to train.
 
     The node compares the server's method, settings and noise with its own, and the names of columns and classes if its
-    examples are those of `data.read_table`. It reports its warnings to the server.
+    examples are those of `data.read_table`. Of categories and classes it sends only a checksum, and of its warnings
+    only the kinds, since their texts may quote its data.
 
     If the method has differential privacy, the node draws its noise and the batches of DP-SGD from a new secret for
     each answer, and does not report its loss. If the server repeats a request, the node repeats its noisy update, which
@@ -59,6 +65,8 @@ class Node:
 
     Attributes:
       compiling: makes a context in which the node compiles a program.
+      request_bytes: the length of the longest request that `run_node` reads. It suits the method's messages; for a
+        round in Python it is 128 MB more than eight copies of the model, and you may raise it.
     """
 
     def __init__(
@@ -112,8 +120,9 @@ class Node:
         self._build = functools.partial(_works.built, make, shapes(params), shapes(self._examples), client, self.rows)
         self._terms.check_method(self._works.values(), doubts)
         self._by_size: dict[tuple[int, ...], dict[str, _works.Own]] = {(): self._works}  # see `_works.built`
-        inputs = [_works.arrays_of((one.shared, one.client)) for one in self._works.values()]
-        self._request_bytes = _ROOM + max(map(most_bytes, inputs), default=math.inf)
+        needed = [most_bytes(_works.arrays_of((one.shared, one.client))) for one in self._works.values()]
+        unknown = UNKNOWN_BYTES + _MODELS * most_bytes(_works.arrays_of(params))
+        self.request_bytes = _ROOM + max(needed, default=unknown)
         self._doubts_of_method = list(dict.fromkeys([*messages.doubts_of(params), *doubts]))
         self._begin(examples)
         self._lock = threading.Lock()
@@ -124,7 +133,7 @@ class Node:
         self._terms.check_noise(who_is(self), self.rows, self._works.values())
         self._memory: _memory.Memory = _memory.Memory([(0, self._first)])
         self._waiting: _Waiting | None = None
-        self._columns = _columns.of(examples)
+        self._columns = _notes.without_words(_columns.of(examples))
         self._doubts: list[messages.Doubt] = [*messages.doubts_of(examples), *self._doubts_of_method]
 
     @property
@@ -181,7 +190,7 @@ class Node:
         self._doubts = list(dict.fromkeys([*self._doubts, *doubts]))
         if offer is None:
             return sent
-        warnings = [_without_values(doubt) if has_noise else doubt for doubt in self._doubts]
+        warnings = [] if has_noise else sorted({doubt.category for doubt in self._doubts})  # which no noise covers
         report = _notes.Report({} if offer.columns else self._columns, warnings)
         # With noise, even an empty report tells the server that its offer was compared.
         return [*sent, report.as_array()] if any(report) or has_noise else sent
@@ -358,15 +367,3 @@ class Node:
         kept, _ = clients.vectorised()(one.work._replace(finish=finish), shared, alone)
         sent, after = jax.tree.map(lambda x: x[0], kept)
         return flat(sent), memory if one.work.send is None else flat(after)
-
-
-def _without_values(doubt: messages.Doubt) -> messages.Doubt:
-    """A warning about data may quote them, which no noise covers."""
-    if doubt.category != messages.DoubtfulData.__name__:
-        return doubt
-    return doubt._replace(
-        text=(
-            "This node's data raised a warning. Under differential privacy its text is not sent to the server, so read "
-            "it in the node's own log."
-        )
-    )

@@ -14,7 +14,7 @@ from jfed._cpu import _cores
 from jfed._training import _columns, _secrets
 from jfed.algorithms._builder._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
-from jfed.deploy import _works
+from jfed.deploy import _notes, _works
 from jfed.deploy._asking import Asker
 from jfed.deploy._request import PER_ROUND  # noqa: F401  programs import it from here
 from jfed.deploy._secure_sum import SecureSum
@@ -64,7 +64,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
 
     A round without answers, or with too few for its secure sum, does not count: the server asks the missing nodes
     again, for up to `timeout` seconds, and then raises a `ValueError`. If other nodes than those sampled may still
-    train, it warns instead, and leaves the round out. The warnings of nodes are raised at the server too.
+    train, it warns instead, and leaves the round out. The server names each node that has a warning.
 
     A method of `algorithms.in_python` makes a request of each of its calls. A node that does not answer gives no reply.
 
@@ -121,7 +121,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
             if isinstance(replies, SecureSum):
                 _check_repeats(ids[present], weights=each[4][present])
             numbers, examples = session.numbers(int(t), one.name, slots, in_python=in_python), _validate.EXAMPLES.get()
-            columns = (traced_columns if examples is None else _columns.of(examples)) or ask.columns
+            columns = _notes.without_words(traced_columns if examples is None else _columns.of(examples)) or ask.columns
             requests = {}
             for i, slot in slots.items():
                 offer = session.offer(i)._replace(parts=declared.parts, values=declared.values, columns=columns)

@@ -1,3 +1,3 @@
-"""The apps of Flower need flwr, which most environments lack, and two scripts import files beside them."""
+"""The apps of Flower need flwr, which most environments lack, and a script imports files beside it."""
 
-collect_ignore = ["flower_app", "either_version.py", "secure_run.py"]
+collect_ignore = ["flower_app", "secure_run.py"]

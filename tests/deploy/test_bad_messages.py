@@ -13,6 +13,7 @@ from deploy import linear
 
 from jfed import data, deploy
 from jfed._distributed import _tls, _transport
+from jfed.deploy import _wire
 from jfed.deploy._request import bounded
 
 pytest.importorskip("cryptography")
@@ -49,7 +50,9 @@ def test_a_run_goes_on_without_the_nodes_that_send_them(tmp_path, capfd):
     }
 
     def misbehave(client, flaw):
-        with _transport.join("", nodes.address, KEY, 300, (client, 2, b"2"), _tls.of_member("", files[0])) as line:
+        with _transport.join(
+            "", nodes.address, KEY, 300, (client, 2, _wire.PROTOCOL), _tls.of_member("", files[0])
+        ) as line:
             line.receive()
             flaw(line)
 

@@ -1,5 +1,6 @@
 """A node is told by name which of the server's values or columns differs, whatever their versions are."""
 
+import contextlib
 import functools
 import pickle
 import re
@@ -153,7 +154,7 @@ def first_site():
 @pytest.mark.parametrize("server_knows", [False, True])
 @pytest.mark.parametrize(
     ("other", "words"),
-    [({"columns": "acb"}, "column 2 is 'b' .* and 'c' "), ({"classes": ("no", "maybe")}, "class 0 is 'no' .* 'maybe'")],
+    [({"columns": "acb"}, "column 2 is 'b' .* and 'c' "), ({"classes": ("no", "maybe")}, "class 0 is 'label, with")],
 )
 def test_other_columns_or_classes_are_refused_by_name(other, words, server_knows):
     sites = [first_site().alike(table(**given), client=i, name="oslo") for i, given in enumerate([{}, other])]
@@ -164,8 +165,24 @@ def test_other_columns_or_classes_are_refused_by_name(other, words, server_knows
         )
 
 
+def test_no_category_or_class_of_a_table_travels_in_either_direction():
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"a": range(4), "patient": 2 * ["Zebulon", "Quirina"], "ill": 2 * ["kuru", "noma"]})
+    examples, sent = data.read_table(frame, label="ill").examples, []
+    nodes = deploy.Here([deploy.Node(ON_TABLES, PARAMS, examples, client=0)])
+
+    def exchange(requests, timeout):
+        answers = nodes.exchange(requests, timeout)
+        sent.extend([requests[0].offer.encode(), *(x.tobytes() for x in answers[0])])
+        return answers
+
+    for at_server in (examples, jax.tree.map(np.copy, examples)):
+        trained(ON_TABLES, types.SimpleNamespace(exchange=exchange), deploy.population(nodes, at_server))
+    assert sum(b"patient" in one for one in sent) == 2 and not re.search(b"Zebulon|Quirina|kuru|noma", b"".join(sent))
+
+
 @pytest.mark.parametrize("noise", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_what_a_node_warns_of_is_in_the_servers_folder_but_under_noise_without_its_values(noise, tmp_path):
+def test_the_server_learns_the_kind_of_what_a_node_warns_of_and_under_noise_nothing(noise, tmp_path):
     @messages.passes_doubts_on
     def read():
         messages.warn(messages.DoubtfulData, "The last row holds 1234")
@@ -180,7 +197,7 @@ def test_what_a_node_warns_of_is_in_the_servers_folder_but_under_noise_without_i
         sampling.full(steps=sgd().steps),
         deploy.population(nodes, PARAMS[None]),
     )
-    with pytest.warns(messages.DoubtfulData):
+    with contextlib.nullcontext() if noise else pytest.warns(messages.DoubtfulData):
         list(experiment.record(report.open_run(tmp_path / "run", {}), *given, PARAMS, KEY, rounds=2))
-    (doubt,) = report.warnings_of(tmp_path / "run")
-    assert doubt.category == "DoubtfulData" and doubt.text.startswith("node bern: ") and ("1234" in doubt.text) != noise
+    doubts = [doubt for doubt in report.warnings_of(tmp_path / "run") if doubt.text.startswith("node bern: ")]
+    assert [(doubt.category, "1234" in doubt.text) for doubt in doubts] == [("DoubtfulData", False)] * (not noise)

@@ -156,7 +156,8 @@ def test_an_app_that_fails_is_named_and_ends_the_run_if_no_other_node_has_answer
     one = doubling(1)
     one.answer = refuse
     found = deploy.flower.nodes(grid := Loop(lambda client: one if client == 1 else node_of(client), (0, 1, 3)))
-    assert "a new node failed: no rows here" in capfd.readouterr().err
+    of_server = [line for line in capfd.readouterr().err.splitlines() if "a new node failed" in line]
+    assert "its app has raised a ValueError" in of_server[0] and "no rows here" not in of_server[0]
     with pytest.warns(UserWarning, match="node 1 failed: build the same on both sides"):
         assert answers(found, 0, 1) == {0: 0}
         assert answers(found, 1) == {}

@@ -15,7 +15,7 @@ import pytest
 
 from jfed import core, data, deploy, messages
 from jfed._distributed import _transport
-from jfed.deploy import _connections, _memory, _terms, _works
+from jfed.deploy import _connections, _memory, _terms, _wire, _works
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE))
@@ -209,13 +209,29 @@ def test_an_interrupted_server_does_not_wait_for_a_slow_node(door, monkeypatch):
     may_answer.set()
 
 
-def test_the_first_of_two_nodes_of_one_number_is_told(door):
+def test_a_second_start_of_a_node_ends_itself_and_not_the_first(door, tmp_path):
     address, there = door
-    first = refused("node 0: another process has joined with the same number", Fake(0), address)
-    others = appeared(there)
-    beside(deploy.run_node, Fake(0, lambda request: [3 * x for x in request.arrays]), address, authkey=nodes.AUTHKEY)
-    assert first()
-    assert others.exchange({0: asked(1, 1.0)}, 30)[0][0].tolist() == [3.0]
+    first = Fake(0)
+    first.memory = []
+    beside(deploy.run_node, first, address, authkey=nodes.AUTHKEY, memory=tmp_path / "memory")
+    others, second = appeared(there), Fake(0, lambda request: [3 * x for x in request.arrays])
+    second.rows = 99
+    for memory, words in ((tmp_path / "memory", "running with its state"), (None, "connected with the same number")):
+        with pytest.raises(ValueError, match=f"node 0: another process is {words}"):
+            deploy.run_node(second, address, authkey=nodes.AUTHKEY, timeout=1, memory=memory)
+    assert others.exchange({0: asked(1, 1.0)}, 30)[0][0].tolist() == [2.0] and others.rows() == {0: 10}
+
+
+def test_a_second_start_takes_the_place_of_a_node_that_has_died_with_unread_messages(door):
+    address, there = door
+    with _transport.join("a test", address, nodes.AUTHKEY, 30, (0, 10, _wire.PROTOCOL)) as line:
+        others = appeared(there)
+        line.post(_transport.COMPILES)
+    with others._members.changed:
+        dead = others._members.lines[0]
+        beside(deploy.run_node, Fake(0), address, authkey=nodes.AUTHKEY)
+        assert others._members.changed.wait_for(lambda: others._members.lines.get(0, dead) is not dead, 30)
+    assert others.exchange({0: asked(1, 1.0)}, 30)[0][0].tolist() == [2.0]
 
 
 def test_a_wrong_key_is_refused_on_both_sides(capfd):
@@ -242,7 +258,7 @@ def test_a_node_that_compiles_is_not_late_and_one_that_sends_nonsense_comes_back
     assert others.exchange({0: asked(1, 1.0)}, 0.2)[0][0].tolist() == [2.0]
 
     def nonsense():
-        with _transport.join("a test", address, nodes.AUTHKEY, 30, (1, 5, b"2")) as line:
+        with _transport.join("a test", address, nodes.AUTHKEY, 30, (1, 5, _wire.PROTOCOL)) as line:
             with contextlib.suppress(*_transport.LOST):
                 line.answer_all(lambda message: (message.number, 0.0, b"12345678"))
 
@@ -261,9 +277,9 @@ def test_a_node_that_dies_within_an_answer_is_not_said_to_run_another_version(do
     address, there = door
 
     def dies():
-        with _transport.join("a test", address, nodes.AUTHKEY, 30, (0, 5, b"2")) as line:
+        with _transport.join("a test", address, nodes.AUTHKEY, 30, (0, 5, _wire.PROTOCOL)) as line:
             line.receive()
-            os.write(line.fileno(), struct.pack("!i", 100) + b"cut short")
+            line._session.write(struct.pack("!i", 100) + b"cut short")
 
     beside(dies)
     assert appeared(there).exchange({0: asked(1, 1.0)}, 30) == {}

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from jfed import deploy
-from jfed._distributed import _frames, _transport
+from jfed._distributed import _frames, _tls, _transport
 
 pytest.importorskip("cryptography")
 from deploy import certificates  # noqa: E402
@@ -39,12 +39,39 @@ def serving(files, trusted=None):
 
 
 @pytest.mark.parametrize("with_tls", [False, True])
-def test_a_message_can_be_read_on_the_wire_only_without_tls(with_tls, tmp_path, monkeypatch):
+def test_no_message_can_be_read_on_the_wire(with_tls, tmp_path, monkeypatch):
     wire, write = [], _frames.Frames._write_socket
-    monkeypatch.setattr(_frames.Frames, "_write_socket", lambda self, data: wire.append(data) or write(self, data))
+    monkeypatch.setattr(
+        _frames.Frames, "_write_socket", lambda self, data: wire.append(bytes(data)) or write(self, data)
+    )
     with serving(certificates.make(tmp_path) if with_tls else None):
         pass
-    assert (b"a private update" in b"".join(wire)) != with_tls
+    assert sum(map(len, wire)) > 2**22 and b"a private update" not in b"".join(wire)
+
+
+@pytest.mark.parametrize("has_certificate", [False, True])
+def test_a_node_with_only_a_key_encrypts_to_no_server_without_that_key(has_certificate, tmp_path, monkeypatch):
+    """Such a server may have passed the challenges on to the real one."""
+    of_key = _tls.of_key
+    context = _tls.of_server("", certificates.make(tmp_path)) if has_certificate else of_key(b"other", is_server=True)
+    monkeypatch.setattr(_tls, "of_key", lambda key, is_server: context if is_server else of_key(key, is_server=False))
+    door = socket.create_server(("127.0.0.1", 0))
+    members = _transport.Members(door, KEY, admit=lambda *_: "it has got in", tell=print)
+    with contextlib.closing(members), pytest.raises(ValueError, match="certificate is refused|TLS has failed"):
+        deploy.run_node(echo(0), door.getsockname(), authkey=KEY, timeout=10)
+
+
+@pytest.mark.parametrize("has_credential", [False, True])
+def test_the_certificate_of_a_node_does_not_pass_as_the_servers(has_credential, tmp_path):
+    authority = certificates.make(tmp_path, "authority")
+    bern, oslo = (certificates.make(tmp_path, name, authority=authority) for name in ("bern", "oslo"))
+    door = socket.create_server(("127.0.0.1", 0))  # whose address all three have
+    members = _transport.Members(door, KEY, admit=lambda *_: "it has got in", tell=print, tls=_tls.of_server("", oslo))
+    options = {"authkey": KEY, "tls": authority[0], "credential": bern if has_credential else None}
+    with contextlib.closing(members):
+        for declared, words in ((None, "common name 'oslo', and not 'server'"), ("oslo", "it has got in")):
+            with pytest.raises(ValueError, match=words):
+                deploy.run_node(echo(0), door.getsockname(), server_name=declared, **options)
 
 
 def test_a_wrong_certificate_or_key_is_refused_and_the_run_goes_on(tmp_path, capfd, monkeypatch):
@@ -55,11 +82,11 @@ def test_a_wrong_certificate_or_key_is_refused_and_the_run_goes_on(tmp_path, cap
         with pytest.raises(ValueError, match="has another authkey"):
             deploy.run_node(echo(1), nodes.address, authkey=b"another key of the tests", tls=files[0])
         monkeypatch.setattr(_transport, "_HANDSHAKE", 0.1)
-        with pytest.raises(ValueError, match="accepts only TLS connections. Give tls= the PEM file"):
+        with pytest.raises(ValueError, match="has a certificate. Give tls= the PEM file"):
             deploy.run_node(echo(1), nodes.address, authkey=KEY)
         assert list(nodes.rows()) == [0]
     said = capfd.readouterr().err
-    assert "since TLS has failed" in said and "a process without TLS was turned away" in said
+    assert "since TLS has failed" in said and "a process without tls= was turned away" in said
 
 
 @pytest.mark.parametrize(("flaw", "words"), [({"host": "127.0.0.2"}, "mismatch"), ({"days": -1}, "has expired")])

@@ -163,6 +163,15 @@ def test_a_schedule_free_server_returns_the_params_to_evaluate():
     np.testing.assert_allclose(result.params, (0.5 + 0.25) / 2, rtol=1e-6)  # the mean of the iterates
 
 
+def test_a_worker_that_announces_more_bytes_than_a_gradient_has_is_lost_at_once():
+    port, hello = free_port(), f"{sys.byteorder}-endian\n float32[3]".encode()
+    server = beside(serve_here, port, params=PULL, workers=1, rounds=9, timeout=600)
+    with _transport.join("a test", ("127.0.0.1", port), served.AUTHKEY, 60, (0, 0.0, hello)) as line:
+        line.receive()
+        line._session.write((2**20).to_bytes(4))
+        assert "worker 0 was lost after 0 of 9" in str(server())
+
+
 def test_without_its_last_worker_the_server_says_so():
     port = free_port()
     beside(pulls, port, 0, until=2)

@@ -1,7 +1,8 @@
 """One encoding for the tables of several sites, agreed on without moving a row.
 
 Each site makes a `summary` of its file, `rules_of` joins the summaries, and each site reads its file by
-`read_table(path, like=rules)`. The arrays are then those of the pooled file.
+`read_table(path, like=rules)`. The arrays are then those of the pooled file. A deployed site sends only a `shared`
+summary, of its training rows and without rare words.
 
 A summary is plain JSON, and has no noise:
 
@@ -15,6 +16,7 @@ A summary is plain JSON, and has no noise:
     absent      the columns to leave out that the file does not have
 """
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -28,6 +30,13 @@ from jfed.data.table import Rules, Table
 
 Summary = dict[str, Any]
 
+FEWEST_ROWS = 5
+"""Of a site, that must have a word or a class before it is shared."""
+
+SMALLEST_SITE = 10
+"""The training rows of a site that shares any summary."""
+
+_MOST_WORDS = 20  # that a site shares of a column which is not declared to hold categories; more may be names
 _WHERE = "the sites"
 
 
@@ -42,6 +51,11 @@ def summary(path: Any, *, task: str | None = None, **options: Any) -> Summary:
     Returns:
       The summary, as this module describes it.
     """
+    return read(path, task=task, **options)[1]
+
+
+def read(path: Any, *, task: str | None = None, **options: Any) -> tuple[Table, Summary]:
+    """A site's table by its own rules, and its `summary`."""
     left_out = _validate.listed(options.pop("leave_out", ()))
     present = {*map(_cells.folded, header(path, **options))} if left_out else set()
     absent = [name for name in left_out if _cells.folded(name) not in present]
@@ -54,7 +68,7 @@ def summary(path: Any, *, task: str | None = None, **options: Any) -> Summary:
     elif y.dtype.kind == "i" and task != "regression":
         labels = {"whole": np.unique(y).tolist()}
     columns = [_column(name, learned, len(y), own.missing.get(name, 0)) for name, learned in rules.columns.items()]
-    return {
+    return own, {
         "rows": len(y),
         "label": rules.label,
         "labels": labels,
@@ -63,6 +77,71 @@ def summary(path: Any, *, task: str | None = None, **options: Any) -> Summary:
         "words": _validate.listed(options.get("words", ())),
         "absent": absent,
     }
+
+
+def shared(own: Table, whole: Summary, rows: np.ndarray) -> Summary:
+    """The summary that may leave a site.
+
+    Args:
+      own: its table, from `read`.
+      whole: the summary of that table.
+      rows: the numbers of its training rows.
+
+    Returns:
+      The summary of these rows, with only the words and the classes that enough of them have.
+
+    Raises:
+      ValueError: if it would still tell of single rows; the message quotes no cell.
+    """
+    assert own.rules is not None
+    if len(rows) < SMALLEST_SITE:
+        raise ValueError(
+            f"it has only {len(rows)} training rows, so the means of its columns would tell of single rows. Give it at "
+            f"least {SMALLEST_SITE}, or declare the study's encoding by public_data=FILE."
+        )
+    x, columns, place = own.examples["x"][rows], [], 0
+    for name, learned in own.rules.columns.items():
+        features = x[:, place : place + len(table.feature_names(own.rules, name))]
+        place += features.shape[1]
+        is_gap = features[:, -1] == 1 if name in own.rules.gaps else np.zeros(len(x), bool)
+        if isinstance(learned, list):
+            words = list(itertools.compress(learned, are_shared(features[:, : len(learned)].sum(0))))
+            _check_declared(name, words, whole["words"])
+            columns.append(_column(name, words, len(x), int(is_gap.sum())))
+        else:
+            mean = 0.0 if is_gap.all() else float(features[~is_gap, 0].mean(dtype=float))
+            columns.append(_column(name, mean, len(x), int(is_gap.sum())))
+    return whole | {"rows": len(x), "columns": columns, "labels": _shared_labels(whole, own.examples["y"][rows])}
+
+
+def are_shared(counts: np.ndarray) -> np.ndarray:
+    """Which of a column's words a site shares, from the training rows that have each, [..., W].
+
+    If most rows have a rare word, the column names its rows, and a name that happens to repeat stays too.
+
+    >>> are_shared(np.array([[9, 5, 4], [5, 3, 3]])).tolist()
+    [[True, True, False], [False, False, False]]
+    """
+    is_common = counts >= FEWEST_ROWS
+    return is_common & (2 * np.sum(counts * is_common, -1, keepdims=True) >= np.sum(counts, -1, keepdims=True))
+
+
+def _check_declared(name: str, words: Sequence[str], declared: Sequence[str]) -> None:
+    """Refuses many words that each have several rows, as the names of patients with several visits do."""
+    if len(words) > _MOST_WORDS and _cells.folded(name) not in map(_cells.folded, declared):
+        raise ValueError(
+            f"the column {name!r} has more than {_MOST_WORDS} different words, which may be names or ids, so they stay "
+            "at the site. List the column in leave_out=, or in words= if all machines may learn its categories."
+        )
+
+
+def _shared_labels(whole: Summary, y: np.ndarray) -> dict[str, Any]:
+    labels = whole["labels"]
+    values, counts = np.unique(y, return_counts=True)
+    common = values[counts >= FEWEST_ROWS].tolist()
+    if "words" in labels:
+        return labels | {"words": [word for i, word in enumerate(labels["words"]) if i in common]}
+    return {"whole": common} if "whole" in labels else {}
 
 
 def header(path: Any, *, label: str | None = None, **options: Any) -> list[str]:

@@ -14,6 +14,7 @@ from jfed.core import Population, Tree
 from jfed.data.table import Rules
 from jfed.experiment import _described
 from jfed.experiment._study.wire import Json
+from jfed.experiment._workloads.clients import Clients
 from jfed.experiment._workloads.data.encoding import features_of
 from jfed.experiment._workloads.data.record import Data
 
@@ -66,7 +67,25 @@ def from_json(content: Json) -> Agreement:
     """Undoes `Agreement.as_json`."""
     fields = {name: content[name] for name in Agreement._fields}
     fields["rules"] = Rules(**content["rules"])
+    check_sizes([*fields["rows"], *fields["test_rows"]])
     return Agreement(**fields)
+
+
+def check_sizes(rows: Sequence[int]) -> None:
+    """Refuses numbers of rows that no site has, before placeholders are made for them."""
+    if not all(isinstance(one, int) and 0 <= one <= MOST_ROWS for one in rows):
+        raise ValueError(
+            f"another machine says that a site has more than {MOST_ROWS:,} rows, which is the limit for one site. "
+            "Install the same version of jfed on all machines."
+        )
+
+
+def training_rows(rows: Sequence[int], share: float | None, client: int) -> np.ndarray:
+    """The numbers of the rows on which a site trains in seed 0, if sites of these sizes [N] hold out a share."""
+    check_sizes(rows)
+    numbers = np.concatenate([np.arange(size, dtype=np.int32) for size in rows])
+    everyone = data.population({"x": numbers[:, None]}, rows)
+    return rows_of(Clients(everyone, share, len(rows), None).of_seed(0)[0], client)
 
 
 def rows_of(placeholders: Population, client: int) -> np.ndarray:
@@ -87,7 +106,7 @@ def moments(examples: Tree, task: str) -> Json:
 
 
 def scaling(of_sites: Sequence[Mapping[str, Any]], rows: Sequence[int]) -> dict[str, Any]:
-    """The scaling of the pooled rows, from the `moments` of each site; a constant gets the deviation 1."""
+    """The scaling of the pooled rows, from the `moments` of so many at each site; a constant gets the deviation 1."""
     fields = {}
     for name in of_sites[0]:
         means, variances = np.swapaxes(np.array([site[name] for site in of_sites], float), 0, 1)

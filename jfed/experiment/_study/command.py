@@ -2,11 +2,13 @@
 
 import dataclasses
 import os
+import shlex
 from collections.abc import Sequence
 from typing import Annotated
 
 from jfed import report
 from jfed._storage import _files
+from jfed.deploy import processes
 from jfed.experiment import _parser, script
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import connection, terms
@@ -53,7 +55,8 @@ def main(words: Sequence[str]) -> None:
     def run() -> None:
         own = {"data": options.data, "test": options.test, "out": options.out}
         site = site_of(options.config, options.name, **own, shares_scores=not options.private_scores)
-        connection.take_part(site, options.server, options.credentials or None, options.timeout)
+        with processes.alone_with(site.folder / "site", f"site {site.name!r}"):
+            connection.take_part(site, options.server, options.credentials or None, options.timeout)
         _show(site)
 
     script.as_script(run)
@@ -93,4 +96,4 @@ def _show(site: Site) -> None:
         rows = [{"run": title} | scores for title, scores in site.scores.items()]
         print(report.table(f"The test rows of {site.name}", rows))  # type: ignore[arg-type]
     for title, folder in site.models.items():
-        print(f"{title}: jfed predict {folder} NEW_ROWS.csv")
+        print(f"{title}: jfed predict {shlex.quote(str(folder))} NEW_ROWS.csv")

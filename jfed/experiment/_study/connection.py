@@ -1,4 +1,4 @@
-"""Connects the server of a study and its sites: by TLS with a certificate for each, or by a key that all share."""
+"""Connects the server of a study and its sites: by TLS, with a certificate for each or a key that all share."""
 
 import contextlib
 import hashlib
@@ -9,6 +9,7 @@ from typing import Any
 
 from jfed import _validate, deploy, messages
 from jfed._storage import _files
+from jfed.deploy.processes import SERVER
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import first_exchange, terms
 from jfed.experiment._study.server import Sites
@@ -18,7 +19,7 @@ from jfed.experiment.options import OPTIONS
 from jfed.experiment.plan._design import Design
 
 KEY = "JFED_KEY"
-_AUTHORITY, _SERVER = "authority", "server"  # the names of their files among the credentials
+_AUTHORITY = "authority"  # the name of its file among the credentials
 _SHORTEST_KEY = 16
 
 
@@ -54,7 +55,7 @@ def serving(design: Design, options: Values, target: Target) -> Iterator[Any]:
     address, credentials = address_of("compare(listen", listen), options.get("credentials")
     keys: Values = {"authkey": _key(credentials)}
     if credentials is not None:
-        keys |= {"tls": _files_of(credentials, _SERVER), "authority": _file(credentials, f"{_AUTHORITY}.pem")}
+        keys |= {"tls": _files_of(credentials, SERVER), "authority": _file(credentials, f"{_AUTHORITY}.pem")}
     messages.note(f"listening at {listen} for {', '.join(names)}")
     with deploy.listen(address, nodes=1, timeout=timeout, names=names, **keys) as nodes:
         yield Sites(nodes, names, target.folder, timeout, declared)
@@ -65,6 +66,7 @@ def take_part(site: Any, server: str, credentials: str | None, timeout: float) -
     keys: Values = {"authkey": _key(credentials)}
     if credentials is not None:
         keys |= {"tls": _file(credentials, f"{_AUTHORITY}.pem"), "credential": _files_of(credentials, site.name)}
+        keys |= {"server_name": SERVER}
     deploy.run_node(site, address_of("site(--server", server), timeout=timeout, **keys)
 
 
@@ -88,7 +90,10 @@ def _key(credentials: str | os.PathLike | None) -> bytes:
             "the server and the sites of a study must authenticate each other. Give --credentials FOLDER with TLS "
             f"certificates, or set {KEY} to the same secret of at least {_SHORTEST_KEY} characters on all machines."
         )
-    messages.note("Messages are not encrypted, and any site can join as another. Give --credentials FOLDER for TLS.")
+    messages.note(
+        f"TLS rests on {KEY}, so whoever has this key can pose as the server or a site. For a certificate on each "
+        "machine, give --credentials FOLDER."
+    )
     return key
 
 

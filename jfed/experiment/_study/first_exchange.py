@@ -86,10 +86,11 @@ def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, reading
       reading: the result of `meaning_of`.
 
     Returns:
-      The agreement, whose encoding is that of the pooled table unless it is declared.
+      The agreement, whose encoding is that of the pooled training rows unless it is declared.
     """
-    described = ask_all(wire.DESCRIBE, {"sites": sites, "is_declared": declared is not None})
-    rows, test_rows = ([int(own[name]) for own in described] for name in ("rows", "test_rows"))
+    counted = ask_all(wire.COUNT, {"sites": sites})
+    rows, test_rows = ([int(own[name]) for own in counted] for name in ("rows", "test_rows"))
+    agreement.check_sizes(rows + test_rows)
     if any(test_rows) and not all(test_rows):
         having, lacking = sites[int(np.argmax(test_rows))], sites[test_rows.index(0)]
         raise ValueError(
@@ -98,10 +99,10 @@ def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, reading
         )
     encoding = declared
     if encoding is None:
-        summaries = {site: own["summary"] for site, own in zip(sites, described, strict=True)}
+        summaries = dict(zip(sites, ask_all(wire.DESCRIBE, {"rows": rows}), strict=True))
         encoding = _encoding_of(_without_rows(summaries, reading["task"]))
-        moments = ask_all(wire.MEASURE, {"rules": encoding.rules._asdict(), "task": encoding.task})
-        encoding = encoding._replace(scaling=agreement.scaling(moments, rows))
+        moments = ask_all(wire.MEASURE, {"rows": rows, "rules": encoding.rules._asdict(), "task": encoding.task})
+        encoding = encoding._replace(scaling=agreement.scaling(moments, [own["rows"] for own in summaries.values()]))
     own = {"is_declared": declared is not None, "reading": reading, "study": secrets.token_hex(8)}
     return Agreement(sites, rows, test_rows if any(test_rows) else [], *encoding, **own)  # type: ignore[arg-type]
 
@@ -116,9 +117,15 @@ def _without_rows(summaries: Mapping[str, Json], task: str | None) -> Data:
     rules = _sites.rules_of(summaries)
     labels: Sequence[Json] = [own["labels"] for own in summaries.values()]
     y: Any = np.array([0.5, 1.5], np.float32)
-    if rules.classes:
+    if any("words" in own for own in labels):
         y = np.arange(len(rules.classes), dtype=np.int32)
     elif all("whole" in own for own in labels):
         y = np.unique([value for own in labels for value in own["whole"]]).astype(np.int32)
+    if len(y) < 2:
+        raise ValueError(
+            f"the label {rules.label!r} has fewer than two classes that {_sites.FEWEST_ROWS} training rows of one site "
+            "have, and sites share no rarer ones. Give task=regression if it holds amounts, or else declare its "
+            "classes by public_data=FILE."
+        )
     table = data.Table({"x": np.zeros((len(y), 1), np.float32), "y": y}, None, {}, rules.classes, [], {}, rules)
     return tables.as_data(table, None, task, by_client=False)

@@ -185,12 +185,18 @@ class Sites:
     def _stored(self, reading: Json) -> Agreement:
         _formats.check_file(self._file, _formats.STUDY)
         try:
-            stored = agreement.from_json(_files.read_json(self._file))
+            content = _files.read_json(self._file)
+            stored = agreement.from_json(content)
         except _files.MISFIT as error:
             raise ValueError(
                 f"{self._file} is damaged ({error!r}). Delete it, and the server will ask the sites for their columns "
                 "and sizes again."
             ) from None
+        if content.get("format") != _formats.STUDY:
+            raise ValueError(
+                f"{self._file}: an earlier version of jfed has fitted this study's encoding to its test rows too, and "
+                "has shared rare words, so the study cannot go on. Give another `out` to begin a new study."
+            )
         if stored.sites != self.names:
             raise ValueError(
                 f"compare(data): the study began with the sites {stored.sites}, and its sites cannot change. List "

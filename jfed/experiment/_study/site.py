@@ -4,7 +4,8 @@ import contextlib
 import functools
 import json
 import math
-from collections.abc import Callable, Sequence
+import shutil
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,12 @@ import jax
 import numpy as np
 
 from jfed import data, deploy, messages
+from jfed._distributed._transport import most_bytes
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.data._tables import _cells, _sites
 from jfed.data.table import Rules
-from jfed.deploy import processes
+from jfed.deploy import _works, processes
 from jfed.deploy._request import Request
 from jfed.experiment import _described, kept
 from jfed.experiment._by_name import Values
@@ -30,6 +32,8 @@ from jfed.experiment.folder import _folder
 from jfed.experiment.options import of_reader
 from jfed.experiment.plan import _design
 
+_LIMIT, _EARLIER = "request_bytes.json", "earlier"  # in a site's folder
+
 
 class Site:
     """Stands in for the `deploy.Node` of each run of a study.
@@ -37,6 +41,8 @@ class Site:
     Attributes:
       client: its number, which is its place among the sorted names.
       rows: of its table.
+      folder: for its models, scores and memory.
+      request_bytes: the length of the longest request that it reads, which suits the runs that it has joined.
       scores: the last ones on its test rows, by the title of each run.
       models: the folder of each final model that it has received, by that title.
     """
@@ -52,12 +58,13 @@ class Site:
                 f"{', '.join(self._files)}."
             )
         self.name, self.client = name, list(self._files).index(name)
-        self._arguments, self._folder, self._shares_scores = arguments, folder, shares_scores
+        self._arguments, self.folder, self._shares_scores = arguments, folder, shares_scores
         test, options = arguments.get("test"), first_exchange.reader_options(arguments)
         self._reading = first_exchange.meaning_of(arguments)
         self._test_file = None if test is None or isinstance(test, float) else terms.files_of(test).get(name)
         self._form = {key: x for key, x in options.items() if key in of_reader("second table")}
-        self._summary = _sites.summary(self._files[name], task=arguments.get("task"), **options)
+        self._share = test if isinstance(test, float) else None
+        self._table, self._summary = _sites.read(self._files[name], task=arguments.get("task"), **options)
         self.rows = self._summary["rows"]
         self._test_rows = 0 if self._test_file is None else _sites.summary(self._test_file, **options)["rows"]
         if self.rows + self._test_rows > agreement.MOST_ROWS:
@@ -69,6 +76,7 @@ class Site:
         self._plan: Plan | None = None
         self._run: tuple[bytes, Run] | None = None  # the last one, with what its requests have declared
         self.scores, self.models = dict[str, dict[str, float]](), dict[str, Path]()
+        self.request_bytes: int = _files.read_json(folder / _LIMIT) if (folder / _LIMIT).exists() else wire.MOST_BYTES
         self.compiling: Callable[[], Any] = contextlib.nullcontext
 
     def answer(self, request: Request) -> list[np.ndarray]:
@@ -89,7 +97,7 @@ class Site:
         if request.work == wire.TEST:
             return [wire.packed(self._tested(header, arrays))]
         works = {wire.DESCRIBE: self._described, wire.MEASURE: self._measured, wire.PREPARE: self._prepared}
-        works[wire.KEEP] = functools.partial(self._kept, arrays=arrays)
+        works |= {wire.COUNT: self._counted, wire.KEEP: functools.partial(self._kept, arrays=arrays)}
         if request.work in works:
             try:
                 return [wire.packed(works[request.work](header))]
@@ -114,18 +122,35 @@ class Site:
         messages.note(f"the study cannot begin: {header['text']}")
         return {}
 
-    def _described(self, header: Json) -> Json:
+    def _counted(self, header: Json) -> Json:
         self._check_sites(header["sites"])
-        sizes = {"rows": self.rows, "test_rows": self._test_rows}
-        if header["is_declared"]:
-            return sizes
-        self._check_may_describe()
-        return sizes | {"summary": self._summary}
+        return {"rows": self.rows, "test_rows": self._test_rows}
+
+    def _described(self, header: Json) -> Json:
+        shared = _sites.shared(self._table, self._summary, self._rows_to_describe(header))
+        for own, sent in zip(self._summary["columns"], shared["columns"], strict=True):
+            if withheld := len(own.get("words", ())) - len(sent.get("words", ())):
+                messages.note(
+                    f"site {self.name!r} keeps {withheld} rare words of the column {own['name']!r} to itself. They "
+                    "count as missing, unless another site shares them."
+                )
+        return shared
 
     def _measured(self, header: Json) -> Json:
-        self._check_may_describe()
-        rules, task = Rules(**header["rules"]), header["task"]
-        return agreement.moments(self._read(self._files[self.name], rules, task), task)
+        rows, rules, task = self._rows_to_describe(header), Rules(**header["rules"]), header["task"]
+        examples = self._read(self._files[self.name], rules, task)
+        return agreement.moments(jax.tree.map(lambda x: x[rows], examples), task)
+
+    def _rows_to_describe(self, header: Json) -> np.ndarray:
+        """Its training rows, unless it has a budget."""
+        if self._is_private:
+            raise ValueError(
+                "its study has a privacy budget, but the server asks for the categories, means and variances of its "
+                "columns without DP noise. Give the server the same `privacy`, and public_data=FILE."
+            )
+        sizes = list(header["rows"])
+        sizes[self.client] = self.rows
+        return agreement.training_rows(sizes, self._share, self.client)
 
     def _prepared(self, header: Json) -> Json:
         messages.note(f"site {self.name!r} takes part in {self._joined(header).title}")
@@ -211,13 +236,13 @@ class Site:
             raise ValueError(
                 f"{'; '.join(differences)}. Use the same configuration file at the server and at this site."
             )
-        folder = self._folder
+        folder = self.folder
         if len(cells) * plan.seeds > 1:
-            folder = _folder.folders_of(self._folder, plan.cells, [])[plan.cells.index(cell)] / f"seed_{seed}"
+            folder = _folder.folders_of(self.folder, plan.cells, [])[plan.cells.index(cell)] / f"seed_{seed}"
         folder.mkdir(parents=True, exist_ok=True)
         population, tests = cell.clients.of_seed(seed)
         examples, trained_on = self._examples(plan.agreement, agreement.rows_of(population, self.client))
-        self._check_unchanged(plan.agreement.study, examples)
+        self._note_study(plan.agreement.study, examples)
         made, params = cell.made(), initial(cell, seed)[0]
         node = deploy.Node(
             lambda client_map: cell.with_values({"client_map": client_map}).made().algorithm,
@@ -231,6 +256,10 @@ class Site:
         title = cell.title + f", seed {seed}" * (plan.seeds > 1)
         run = Run(cell, title, folder, examples, population, tests, node, made, made.algorithm.init(params))
         processes.remember(node, run.memory)
+        needed = wire.MOST_BYTES + node.request_bytes + most_bytes(_works.arrays_of(run.first))
+        if needed > self.request_bytes:  # after a restart, a model arrives before the site knows its run
+            self.request_bytes = needed
+            _files.write(self.folder / _LIMIT, json.dumps(needed))
         return run
 
     @messages.passes_doubts_on
@@ -251,33 +280,31 @@ class Site:
             )
         if withheld & {*map(_cells.folded, rules.columns)}:
             raise ValueError(f"the server's model reads a column that this site lists in leave_out. {fix}")
-        present = {_cells.folded(name) for name in _sites.header(file, label=rules.label, **self._form)}
+        with _unquoted():
+            present = {_cells.folded(name) for name in _sites.header(file, label=rules.label, **self._form)}
         if absent := [name for name in (rules.label, *rules.columns) if _cells.folded(name) not in present]:
             raise ValueError(
-                f"{file} lacks the column {absent[0]!r}, which the study uses. Rename the column if the file spells it "
-                "differently, or add it with empty cells."
+                f"its table lacks the column {absent[0]!r}, which the study uses. Rename the column if the file spells "
+                "it differently, or add it with empty cells."
             )
-        try:
+        with _unquoted():
             examples = data.read_table(file, like=rules, **self._form).examples
-        except ValueError as error:
-            if not self._is_private:
-                raise
-            messages.note(str(error))  # which may quote a cell, and so stays here
-            raise ValueError(
-                "its table does not fit the columns and classes of the server's public_data or start_from. For "
-                "privacy, only the site's own log shows the details; correct the table there."
-            ) from None
         return examples | {"y": examples["y"].astype(np.float32 if task == "regression" else np.int32)}
 
-    def _check_unchanged(self, study: str, examples: Tree) -> None:
-        """Refuses other rows, or another order of them, within one study; that would change what is held out."""
-        file, now = self._folder / "table.json", {"study": study, "checksums": _described.described(examples)}
+    def _note_study(self, study: str, examples: Tree) -> None:
+        """Refuses other rows, or another order of them, within one study; and keeps the models of an earlier study."""
+        file, now = self.folder / "table.json", {"study": study, "checksums": _described.described(examples)}
         stored = _files.read_json(file) if file.exists() else None
         if isinstance(stored, dict) and stored.get("study") == study and stored != now:
             raise ValueError(
                 "its rows or their order have changed since the study began. Restore the original files, or begin a "
                 "new study with another `out` at the server."
             )
+        if isinstance(stored, dict) and stored != now and any(self.folder.rglob(kept.FILE)):
+            copy = self.folder / _EARLIER / _described.checksum(stored)
+            ignored = shutil.ignore_patterns(_EARLIER, "memory", "*.lock")
+            shutil.copytree(self.folder, copy, ignore=ignored, dirs_exist_ok=True)
+            messages.note(f"site {self.name!r} begins a new study, and keeps the models of the last one in {copy}")
         if stored != now:
             _files.write(file, json.dumps(now))
 
@@ -288,9 +315,16 @@ class Site:
                 "file on all machines."
             )
 
-    def _check_may_describe(self) -> None:
-        if self._is_private:
-            raise ValueError(
-                "its study has a privacy budget, but the server asks for the categories, means and variances of its "
-                "columns without DP noise. Give the server the same `privacy`, and public_data=FILE."
-            )
+
+@contextlib.contextmanager
+def _unquoted() -> Iterator[None]:
+    """Logs an error of reading a table, which may quote a cell, and raises one that the server may read."""
+    try:
+        yield
+    except Exception as error:
+        messages.note(f"{type(error).__name__}: {error}")
+        raise ValueError(
+            "its table does not fit the study's columns and classes, and only its own log has the details. Correct the "
+            f"table there, or declare by public_data=FILE a class that no site has in {_sites.FEWEST_ROWS} training "
+            "rows."
+        ) from None

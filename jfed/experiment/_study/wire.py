@@ -10,11 +10,14 @@ from jfed._storage import _formats
 
 _NAME = 16  # characters of a work's name, as transports carry it
 
+COUNT = "study: count".ljust(_NAME)
+"""Asks for the number of rows. From those of all sites, each can tell which of its rows are held out."""
+
 DESCRIBE = "study: describe".ljust(_NAME)
-"""Asks for the number of rows and, unless the study declares its encoding, for a summary of the columns."""
+"""Asks for a summary of the columns of the training rows, unless the study declares its encoding."""
 
 MEASURE = "study: measure".ljust(_NAME)
-"""Asks for the moments of the encoded rows."""
+"""Asks for the moments of these rows, once they are encoded."""
 
 PREPARE = "study: prepare".ljust(_NAME)
 """Announces a run, whose terms the site checks."""
@@ -29,7 +32,7 @@ TELL = "study: tell".ljust(_NAME)
 """Says why the study cannot begin; a site that has refused then ends."""
 
 MOST_BYTES = 2**26
-"""Of the answer to a request of this module."""
+"""Of the answer to a request of this module, and of a request without the arrays of a model."""
 
 Json = dict[str, Any]
 

@@ -71,8 +71,8 @@ def run_server(
       optimizer: of the server; it is also given `value`, the mean of the K losses that workers computed.
       params: the initial model.
       address: `(host, port)` to listen at; "127.0.0.1" can be reached from this machine only, "" from all networks.
-        Workers must know `authkey`, but messages are not encrypted.
-      authkey: a secret shared with the workers.
+        Workers must know `authkey`.
+      authkey: a secret shared with the workers, on which TLS rests; `secrets.token_bytes(16)` makes one.
       workers: n.
       rounds: T, a multiple of K.
       key: the run's; workers receive a seed that is drawn from it.
@@ -120,6 +120,8 @@ def run_server(
     members = _listen(address, authkey, workers, timeout, _described(params))
     try:
         _gather(members, workers, timeout)
+        for line in members.lines.values():
+            line.limit = _transport.most_bytes(jax.tree.leaves(params))
         session.run(members)
         members.dismiss(dict(enumerate(session.sent)))
     finally:
@@ -180,6 +182,7 @@ def run_worker(
         return message.number, float(value), _transport.packed(jax.tree.leaves(gradient))
 
     with _transport.join(where, address, authkey, timeout, (int(worker), 0.0, _described(params))) as line:
+        line.limit = _transport.most_bytes(jax.tree.leaves(params))
         try:
             end = line.answer_all(answer)
         except _transport.LOST:
@@ -187,7 +190,7 @@ def run_worker(
                 f"{where}: the connection to the server was lost after {count} gradients of this worker. Look for the "
                 "cause in the server's output, then restart the server and all workers."
             ) from None
-    if end.kind == _transport.REFUSED:
+    if end.kind != _transport.DONE:
         raise ConnectionError(f"{where}: {end.text()}")
     return end.number
 
@@ -316,11 +319,6 @@ def _listen(
     def admit(hello: _transport.Message, lines: Mapping[int, _transport.Line]) -> str:
         if hello.number >= workers:
             return f"the server has workers 0 to {workers - 1} only. Give run_worker one of these numbers as worker=."
-        if hello.number in lines:
-            return (
-                f"a worker with the number {hello.number} has already joined the server. Give each run_worker a "
-                "different worker=."
-            )
         pairs = itertools.zip_longest(description.splitlines(), bytes(hello.payload).splitlines(), fillvalue=b"nothing")
         differs = next((f"{a.decode()} and not {b.decode()}" for a, b in pairs if a != b), "")
         return differs and (
