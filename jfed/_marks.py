@@ -80,6 +80,7 @@ class Marks(Interface):
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
     poisons: Any = None  # of a malicious work's `finish`: what its attack does to a client in plain Python
     covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`
+    mechanism: Any = None  # of the part of a `privacy.Mechanism` that adds its noise: the whole mechanism
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 

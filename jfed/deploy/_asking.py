@@ -27,6 +27,7 @@ class Asker:
     Attributes:
       columns: those that a node has reported first, which stand for the server's if it has none.
       passed_over: the clients without whose nodes a round of this run has gone on.
+      summed: for each node, the `Report.summed` of its last answer.
     """
 
     def __init__(self, nodes: Any, timeout: float):
@@ -37,7 +38,7 @@ class Asker:
         self._given_up = set[int]()  # missing nodes for which a round has waited in vain
         self._timeouts = collections.Counter[int]()  # that each node has cost since its last answer
         self._rests = collections.Counter[int]()  # rounds until it is asked again
-        self.passed_over = set[int]()
+        self.passed_over, self.summed = set[int](), dict[int, Sequence[int]]()
         self._refusal = ""  # the last warning of the transport
         self._heard = set[tuple[int, str]]()
 
@@ -134,13 +135,13 @@ class Asker:
 
     def _read(self, client: int, request: Request | None, report: _notes.Report | None) -> None:
         """Compares a node's columns with those of the others, and repeats its warnings."""
-        who = self.listed([client])
+        who, self.summed[client] = self.listed([client]), () if report is None else report.summed
         if report is None:
             has_noise = request and request.offer and request.work[_works.SHAPES :].startswith(_works.NOISE[True])
-            if has_noise and client not in self._answering:
-                tell(
-                    f"{who} has not compared its noise settings with the server's, so it may add other noise than the "
-                    "server assumes. Upgrade jfed on that node, or let your transport pass on `Request.offer`"
+            if has_noise:
+                raise ValueError(
+                    f"deploy.over: {who} has not compared its noise with the server's, so no epsilon would hold. "
+                    "Upgrade jfed on that node, or let your transport pass on `Request.offer`."
                 )
             return
         if report.columns and not self.columns:

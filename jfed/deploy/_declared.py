@@ -50,11 +50,13 @@ class Declared(NamedTuple):
       parts: the names of the factories, for each group such as `WORK`.
       values: for each group, `{"factory(parameter)": the value in each of its calls}`.
       noise: of DP-SGD: its multiplier, or a function that gives it for the size of a client.
+      mechanism: the `privacy.mechanism` whose noise it has, if any.
     """
 
     parts: Mapping[str, list[str]] = {}
     values: Mapping[str, Mapping[str, list]] = {}
     noise: float | Callable[[jax.Array], jax.Array] | None = None
+    mechanism: mechanisms.Mechanism | None = None
 
     def noise_at(self, size: Any) -> Any:
         """The noise multiplier of DP-SGD for a client of this size; NaN if it is not known."""
@@ -89,7 +91,7 @@ def of(made: Made | None) -> Declared:
             if x is not None:  # the default of a part, such as a server optimizer
                 reader.note(METHOD, f"{call.function.__name__}({name})", x)
     noises = (noise for work in works for noise in _noises_of(work))
-    return Declared(dict(reader.parts), dict(reader.values), next(noises, None))
+    return Declared(dict(reader.parts), dict(reader.values), next(noises, None), reader.mechanism)
 
 
 def difference(server: Declared, node: Declared, *, values: Iterable[str], parts: Iterable[str]) -> str:
@@ -132,6 +134,7 @@ class _Reader:
     def __init__(self) -> None:
         self.parts = collections.defaultdict[str, list[str]](list)
         self.values = collections.defaultdict[str, dict[str, list]](dict)
+        self.mechanism: mechanisms.Mechanism | None = None
         self._seen: dict[int, Any] = {}  # they stay alive, so that their ids stay theirs
 
     def read(self, group: str, value: Any) -> None:
@@ -140,6 +143,8 @@ class _Reader:
         self._seen[id(value)] = value
         if not (callable(value) or isinstance(value, tuple | list)) and package_of(value) != "jfed":
             return
+        for part in value if isinstance(value, tuple) else [value]:
+            self.mechanism = self.mechanism or (_marks.of(part).mechanism if callable(part) else None)
         if origin := _origins.of(value):
             factory = _origins.public_name(origin.factory)
             self.parts[group].append(factory)

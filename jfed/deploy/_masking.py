@@ -24,6 +24,7 @@ from jfed.privacy.secagg import protocol
 SHARE, MASK, UNMASK = PHASES = tuple(f"secagg {name}".ljust(16) for name in ("share", "mask", "unmask"))
 DISCARD = "secagg discard".ljust(16)
 KEY_BYTES, SEALED_BYTES, SHARE_BYTES = 64, 104, 44
+_FEWEST = 3  # of a sum that declares none; in a sum of two, each node can compute the other's update
 
 
 def header(slots: int, at_most: int, times: int) -> np.ndarray:
@@ -49,7 +50,8 @@ def opened(request: Request, who: str) -> tuple[list[np.ndarray], tuple[int, ...
 def fewest_of(one: _works.Asked) -> int:
     """The updates that the sum of a work must hold."""
     protection = protection_of(_works.summation_of(one.client))
-    return max(protection.fewest, protection.noise_of, 2)
+    declared = max(protection.fewest, protection.noise_of)
+    return max(declared, 2) if declared else _FEWEST
 
 
 def name_of(number: int) -> bytes:

@@ -1,12 +1,13 @@
-"""What a node remembers: its client state after recent answers, what it has spent, and its last noisy update.
+"""What a node remembers: its client state after recent answers, what it has spent, its last noisy update and its sums.
 
 As arrays it is the numbers of its states, these states, and `Spent` if anything is, which is all that earlier versions
-saved; then the arrays of the last update, and a trailer with a checksum.
+saved; then its secure sums if it has any, the arrays of the last update, and a trailer with a checksum.
 """
 
 import hashlib
+import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -18,7 +19,11 @@ from jfed.deploy._terms import Spent, spent_in
 _STATES = 4
 """The newest states that a node keeps, beside that of the server's checkpoint."""
 
+_SUMS = 256
+"""The newest secure sums whose nodes it remembers."""
+
 _TAG = 0x6A666565  # begins the trailer
+_OF_SUMS = b"jfed sums"  # begins their JSON
 ANEW = "otherwise begin a new run without it, in which the node's client state and any privacy budget start anew"
 
 
@@ -37,6 +42,7 @@ class Memory(NamedTuple):
     spent: Spent = Spent()  # noqa: RUF009
     run: int = 0  # see `Offer`
     last: Update | None = None  # it is sent again if the server repeats its request, which then costs no privacy
+    sums: Mapping[int, list[int]] = {}  # the nodes of those that it has helped to decrypt, by `digest_of_round`
 
     def before(self, request: Request, offer: Offer, first: list[np.ndarray], *, has_budget: bool) -> "Memory":
         """The memory up to the last answer that the server has used.
@@ -69,10 +75,24 @@ class Memory(NamedTuple):
         is_last = len(self.states) > 1 and self.states[-1][0] == number
         return self._replace(states=self.states[:-1]) if is_last else self
 
+    def summed_in(self, round_: int) -> list[int]:
+        """The nodes whose sum the server may have decrypted in the round with this digest; none if it is new."""
+        return self.sums.get(round_, [])
+
+    def with_sum(self, round_: int, nodes: Sequence[int]) -> "Memory":
+        """Notes the nodes of a sum; raises a `ValueError` if the same round had a sum of others."""
+        if self.summed_in(round_) not in ([], sorted(nodes)):
+            raise ValueError(
+                f"the server repeats a round whose sum had the nodes {self.summed_in(round_)} with other nodes, which "
+                "would reveal the updates of the rest. Repeat the round with the same nodes, or begin a new run."
+            )
+        return self._replace(sums=dict([*self.sums.items(), (round_, sorted(nodes))][-_SUMS:]))
+
     def as_arrays(self) -> list[np.ndarray]:
         """The form in which it is saved."""
         arrays = [np.array([number for number, _ in self.states]), *(x for _, one in self.states for x in one)]
         arrays += [self.spent.as_array()] if self.spent.updates else []
+        arrays += [np.frombuffer(_OF_SUMS + json.dumps([*self.sums.items()]).encode(), np.uint8)] if self.sums else []
         last = self.last or Update(0, [], [])
         arrays += [*last.sent, *last.state]
         fields = np.array([_TAG, self.run, last.request, len(last.sent), len(last.state)], np.int64)
@@ -92,6 +112,9 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool =
             raise ValueError("is damaged")
         arrays, update = arrays[: len(arrays) - sent - state], arrays[len(arrays) - sent - state :]
         last = Update(request, update[:sent], update[sent:]) if request else None
+    sums = {}
+    if arrays and (text := arrays[-1].tobytes()).startswith(_OF_SUMS):
+        arrays, sums = arrays[:-1], dict(json.loads(text.removeprefix(_OF_SUMS)))
     if not arrays:
         raise ValueError("is empty")
     numbers, count, spent = arrays[0], len(first), Spent()
@@ -103,13 +126,22 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool =
     if stored != expected * len(numbers):
         raise ValueError("is of another method or model than this node's")
     states = [(int(number), arrays[1 + i * count : 1 + (i + 1) * count]) for i, number in enumerate(numbers)]
-    return Memory(states, spent, run, last)
+    return Memory(states, spent, run, last, sums)
 
 
 def digest(request: Request, offer: Offer) -> int:
     """A number above 0 that is equal only for a request that repeats another."""
-    hashed = hashlib.sha256(f"{request.work} {request.number} {request.used} {offer.start}{offer.exchange}".encode())
-    for array in request.arrays:
+    return _digest(f"{request.work} {request.number} {request.used} {offer.start}{offer.exchange}", request.arrays)
+
+
+def digest_of_round(request: Request, offer: Offer | None, shared: Sequence[np.ndarray]) -> int:
+    """The same for a round, by the arrays that all nodes get; two runs may begin with the same ones."""
+    return _digest(f"{request.number} {offer.origin if offer and not request.round else 0}", shared)
+
+
+def _digest(text: str, arrays: Sequence[np.ndarray]) -> int:
+    hashed = hashlib.sha256(text.encode())
+    for array in arrays:
         hashed.update(np.asarray(array).tobytes())
     return int.from_bytes(hashed.digest()[:7]) + 1
 

@@ -43,6 +43,8 @@ class Offer(NamedTuple):
     start: int = 0  # an equal request with another number is no repetition
     exchange: str = ""  # of a round in Python, what its clients are to do
     uplink: str = ""  # names the state of the uplink in that exchange
+    origin: int = 0  # tells runs apart; unlike `run`, it stays if a recorded run repeats its first round
+    simulated_noise: bool = False  # of `over`
 
     @property
     def declared(self) -> Declared:
@@ -64,6 +66,7 @@ class Report(NamedTuple):
 
     columns: _columns.Columns = {}
     warnings: Sequence[str] = ()  # the names of their categories; their texts may quote data
+    summed: Sequence[int] = ()  # if this round is repeated, the nodes that its secure sum had
 
     def as_array(self) -> np.ndarray:
         """The form in which it travels."""
@@ -75,8 +78,8 @@ def report_in(array: np.ndarray) -> Report | None:
     try:
         report = Report(**_known(json.loads(np.asarray(array, np.uint8).tobytes()), Report._fields))
         columns = {leaf: list(map(str, names)) for leaf, names in report.columns.items()}
-        return Report(columns, [*map(str, report.warnings[:_WARNINGS])])
-    except (ValueError, TypeError, AttributeError, LookupError, RecursionError):
+        return Report(columns, [*map(str, report.warnings[:_WARNINGS])], [*map(int, report.summed)])
+    except (ValueError, TypeError, AttributeError, LookupError, OverflowError, RecursionError):
         return None
 
 

@@ -4,19 +4,19 @@ Nodes train before they agree on masks, so one that is late costs the others not
 words have arrived.
 
 A sum that is discarded is tried again. Once the server has asked for the shares that remove masks, only the same nodes
-may try, since late shares could still decrypt the first sum, and two sums show their difference.
+may try, since late shares could still decrypt the first sum, and two sums show their difference. After a restart of the
+server, the nodes tell it who these were.
 
 Notation: C slots of the cohort.
 """
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import messages
 from jfed._training._summands import protection_of
 from jfed.core import Cohort, Shared, Tree
 from jfed.deploy import _masking, _words, _works
@@ -50,11 +50,10 @@ class SecureSum:
         summation: Tree = _works.summation_of(clients)
         has_poisson_noise = summation.apart and clients.drawn.usual_clients
         if has_poisson_noise and not protection_of(summation).public_participation:
-            messages.warn(
-                messages.NoPrivacyGuarantee,
-                "deploy.over: an epsilon for Poisson sampling does not hold here, because a secure sum of "
-                "too few nodes is discarded, so one node's presence can decide whether the others count",
-                "Use the sampler and summed_as of privacy.mechanism(..., secure=privacy.secure_aggregation())",
+            raise ValueError(
+                "deploy.over: an epsilon for Poisson sampling would not hold, because a secure sum of too few nodes is "
+                "discarded, so one node's presence can decide whether the others count. Use the sampler and summed_as "
+                "of privacy.mechanism(..., secure=privacy.secure_aggregation())."
             )
         self._size, self._fewest = (slots, clients.drawn.at_most), _masking.fewest_of(one)
         self._layout = _words.Layout(one.reply)
@@ -74,6 +73,9 @@ class SecureSum:
         for attempt in range(1, _ATTEMPTS + 1):
             asked = {i: requests[i] for i in fixed} or requests
             demands, public = self._advertised(ask, asked, at_least=len(fixed))
+            if earlier := _summed_before(ask, demands, requests, fixed):
+                fixed = earlier
+                demands, public = self._advertised(ask, {i: requests[i] for i in fixed}, at_least=len(fixed))
             without_update |= {i for i, fewest in demands.items() if not fewest}
             members = _satisfied({i: fewest for i, fewest in demands.items() if fewest})
             if min(filter(None, demands.values()), default=0) > len(ids):
@@ -215,6 +217,17 @@ class _Phases:
         """Tells nodes at once that their words did not count, which a server that starts again would not know."""
         if self._have_sent:
             self._ask(dict.fromkeys(self._have_sent, Request(_masking.DISCARD, [], self.number, -1)), [])
+
+
+def _summed_before(ask: Asker, answered: Iterable[int], requests: Mapping[int, Request], fixed: list[int]) -> list[int]:
+    """The nodes that the sum of a repeated round had, unless the server knows them already."""
+    earlier = [] if fixed else next((list(ask.summed[i]) for i in answered if ask.summed.get(i)), [])
+    if absent := {*earlier} - requests.keys():
+        raise ValueError(
+            f"deploy.over: this round is repeated without {ask.listed(absent)}, and its two secure sums would reveal "
+            "the difference. Start the server again once all nodes are running, or begin a new run in another folder."
+        )
+    return earlier
 
 
 def _has_keys(public: np.ndarray) -> bool:

@@ -32,13 +32,14 @@ class Session:
         self._round, self._works = -1, list[str]()  # the last round, and the works that were asked for in it
         self._none = 0  # sent to a client if none of its answers has counted
         self._saved: dict[int, int] = {}  # `counted` in the newest checkpoint
-        self._start = 0
+        self._start = self._origin = 0
         self._is_announced = self._is_restored = False  # the next request, by `resume`
         self._turns = collections.Counter[int]()  # in a round in Python, the requests to each client
         self._exchange = self._uplink = ""  # see `Offer`
 
-    def resume(self, run: int, used: np.ndarray | None) -> None:
-        """Announces a recorded run, with the `used` [N] of its checkpoint; None if they are not known."""
+    def resume(self, run: int, used: np.ndarray | None, origin: int = 0) -> None:
+        """Announces a recorded run: the `used` [N] of its checkpoint, or None; and its `Offer.origin`."""
+        self._origin = origin
         self._round, self._is_announced, self._is_restored = -1, True, used is not None
         self.run, self._none = run, 0
         self.counted = {} if used is None else dict(enumerate(used.tolist()))
@@ -88,7 +89,8 @@ class Session:
     def offer(self, client: int) -> Offer:
         """What a node is told of the run."""
         saved = self._saved.get(client, 0)
-        return Offer(run=self.run, saved=saved, start=self._start, exchange=self._exchange, uplink=self._uplink)
+        offer = Offer(run=self.run, saved=saved, start=self._start, origin=self._start or self._origin)
+        return offer._replace(exchange=self._exchange, uplink=self._uplink)
 
     def _begin(self, t: int, number: int) -> None:
         if not (self._is_restored and t):

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, _validate, messages
+from jfed import _marks, _validate
 from jfed._training._declaration import Covered, Made, noise_of
 from jfed._training._exchanges import Limits
 from jfed.core import ClientWork
@@ -42,16 +42,18 @@ class Terms(NamedTuple):
     updates: int | None = None  # that the budget covers
     is_sampled: bool = False  # then a round in which the node was not sampled costs as much as any other
     simulated_noise: bool = False
-    mechanism: Mechanism | None = None  # if it was given as the budget
+    mechanism: Mechanism | None = None  # whose budget it holds
+    is_derived: bool = False  # whether it has found that mechanism in its method
 
-    def check_method(self, works: Iterable[_works.Own], doubts: Iterable[messages.Doubt]) -> None:
+    def with_budget_of(self, declared: Iterable[_declared.Declared]) -> "Terms":
+        """Without a budget of its own, a node holds that of the `privacy.mechanism` in its method."""
+        mechanism = next((one.mechanism for one in declared if one.mechanism is not None), None)
+        if mechanism is None or self.updates is not None or self.simulated_noise:
+            return self
+        return of(self.fewest or None, mechanism, simulated_noise=False)._replace(is_derived=True)
+
+    def check_method(self, works: Iterable[_works.Own]) -> None:
         """Refuses a method in which the node would send something without the protection that it demands."""
-        for doubt in doubts:
-            if self.updates is not None and doubt.category == messages.NoPrivacyGuarantee.__name__:
-                raise ValueError(
-                    "Node(budget=...): this privacy budget is refused, since it would not hold with this method. "
-                    f"{doubt.text}"
-                )
         for one in works:
             if self.fewest and not _works.is_masked(one.client):
                 raise ValueError(
@@ -87,8 +89,8 @@ class Terms(NamedTuple):
                 raise ValueError(f"{who}: its method {why} than its privacy budget is calibrated for. {cure}.")
 
     def check_without_file(self, where: str) -> None:
-        """Refuses a budget that a restart would renew."""
-        if self.updates is not None:
+        """Refuses a budget over all runs that a restart would renew; within a run, a node notices a lost memory."""
+        if self.updates is not None and not self.is_derived:
             raise ValueError(
                 f"{where}(memory=None): without a file that records the privacy spent, a restart would renew the "
                 "node's budget. Give memory= the path of a file in which the node can save its state."

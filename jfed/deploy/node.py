@@ -17,7 +17,7 @@ from jfed._gpu import compiler
 from jfed._programs import _frozen
 from jfed._training import _columns, _secrets
 from jfed.core import Cohort, Shared, Tree
-from jfed.deploy import _agreement, _in_python, _masking, _memory, _notes, _terms, _works
+from jfed.deploy import _agreement, _declared, _in_python, _masking, _memory, _notes, _terms, _works
 from jfed.deploy._request import PER_ROUND, Request, misfit
 from jfed.deploy._terms import who_is
 from jfed.deploy._works import KEPT, Asked, Make, asked, finished, flat, own, restored, shapes, tell, travelling
@@ -40,6 +40,7 @@ class _Waiting(NamedTuple):
 
     member: _masking.Member
     memory: _memory.Memory  # once it has left
+    round: int  # the `_memory.digest_of_round` of its request
 
 
 class Node:
@@ -56,7 +57,8 @@ class Node:
 
     If the method has differential privacy, the node draws its noise and the batches of DP-SGD from a new secret for
     each answer, and does not report its loss. If the server repeats a request, the node repeats its noisy update, which
-    costs no privacy. With a secure sum, its update leaves it only under masks.
+    costs no privacy. With a secure sum, its update leaves it only under masks, and in a round that is repeated it
+    helps to decrypt only the sum of the same nodes, since two sums would show their difference.
 
     To compare frozen models, each side computes a fingerprint of five numbers for every array, on its own device. Two
     arrays count as equal if the relative distance that their fingerprints estimate is below 1e-5 in float32, 5e-4 in 16
@@ -95,9 +97,9 @@ class Node:
             of the method's own sum holds in any case.
           budget: the `privacy.mechanism` that the method was made of, or the number of updates for which you have
             calibrated its noise. The node stops when it has sent these, in all runs together. It refuses a method
-            with less noise than the mechanism has.
+            with less noise than the mechanism has. By default it is the mechanism that the method has, if any.
           simulated_noise: for tests, True draws noise from the server's key as a simulation does, which protects
-            nothing.
+            nothing. The server's `over` must have it too.
           name: what messages call this node; by default its number.
         """
         _validate.whole_number("Node", "client", client, "give this node's client number, counting from 0")
@@ -115,10 +117,12 @@ class Node:
         self._examples = jax.tree.map(jnp.asarray, examples)
         with _notes.own_doubts() as doubts:
             self._works, self._first, remote = _works.built(make, params, self._examples, client, self.rows)
+        made = [] if remote is None else [_declared.of(remote.method.nodes.made)]
+        self._terms = self._terms.with_budget_of([*made, *(one.declared for one in self._works.values())])
         self._in_python = None if remote is None else _in_python.Exchanges(remote, params, self._terms)
         self._first = self._first if self._in_python is None else self._in_python.first
         self._build = functools.partial(_works.built, make, shapes(params), shapes(self._examples), client, self.rows)
-        self._terms.check_method(self._works.values(), doubts)
+        self._terms.check_method(self._works.values())
         self._by_size: dict[tuple[int, ...], dict[str, _works.Own]] = {(): self._works}  # see `_works.built`
         needed = [most_bytes(_works.arrays_of((one.shared, one.client))) for one in self._works.values()]
         unknown = UNKNOWN_BYTES + _MODELS * most_bytes(_works.arrays_of(params))
@@ -191,7 +195,8 @@ class Node:
         if offer is None:
             return sent
         warnings = [] if has_noise else sorted({doubt.category for doubt in self._doubts})  # which no noise covers
-        report = _notes.Report({} if offer.columns else self._columns, warnings)
+        summed = [] if self._waiting is None else self._memory.summed_in(self._waiting.round)
+        report = _notes.Report({} if offer.columns else self._columns, warnings, summed)
         # With noise, even an empty report tells the server that its offer was compared.
         return [*sent, report.as_array()] if any(report) or has_noise else sent
 
@@ -214,6 +219,11 @@ class Node:
         cost = self._terms.cost_of(who, self.rows, one, arrays, times, in_python=self._in_python is not None)
         memory = self._memory_before(request, offer or _notes.Offer())
         noises = _works.noises(one.work, one.client, one.remembered)
+        if noises and self._terms.simulated_noise and not (offer and offer.simulated_noise):
+            raise ValueError(
+                f"{who}: it has simulated_noise=True, so the server knows its noise and no epsilon holds. Remove this "
+                "option, or for a test give it to deploy.over too."
+            )
         # Noise that only suffices in a sum must be new, since sums of different nodes would show it.
         digest = _memory.digest(request, offer) if offer and noises and "sum" not in noises else 0
         if memory.last is not None and memory.last.request == digest:
@@ -232,7 +242,8 @@ class Node:
             self._memory = after
             return update.sent, is_private
         member = _masking.Member(self.client, request.number, one, update.sent, times=times, fewest=self._terms.fewest)
-        self._memory, self._waiting = memory, _Waiting(member, after)
+        of_round = _memory.digest_of_round(request, offer, arrays[: len(jax.tree.leaves(one.shared))])
+        self._memory, self._waiting = memory, _Waiting(member, after, of_round)
         return member.advertised, is_private
 
     def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Own:
@@ -305,6 +316,8 @@ class Node:
             return []
         try:
             reply = waiting.member.answer(request)
+            if request.work == _masking.UNMASK:
+                self._memory = self._memory.with_sum(waiting.round, np.asarray(request.arrays[0]).tolist())
         except ValueError as error:
             tell(f"{who_is(self)} refuses round {request.round + 1}: {error}")
             return []

@@ -192,7 +192,7 @@ def _take_part(
             if file is None:  # a stand-in may have got its terms only now
                 check_without_file(node, "run_node")
             reply = node.answer(request)
-            if file is not None and request.work not in (_masking.SHARE, _masking.UNMASK):  # these change no memory
+            if file is not None and request.work != _masking.SHARE:  # which changes no memory
                 save(node, file)  # before the server may count the answer
         except ValueError as error:
             line.post(_transport.REFUSED, message.number, payload=str(error).encode())

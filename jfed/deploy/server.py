@@ -125,7 +125,9 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
             requests = {}
             for i, slot in slots.items():
                 offer = session.offer(i)._replace(parts=declared.parts, values=declared.values, columns=columns)
-                offer = offer._replace(noise=float(noise[slot]), size=int(each[2][slot]))
+                offer = offer._replace(
+                    noise=float(noise[slot]), size=int(each[2][slot]), simulated_noise=simulated_noise
+                )
                 request = Request(one.name, [*given, *(x[slot] for x in each)], numbers[i], session.used(i), frozen)
                 requests[i] = request._replace(offer=offer.text())
             counted, results = replies.collect(ask, requests, np.where(present, ids, -1))

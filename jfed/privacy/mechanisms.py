@@ -143,7 +143,14 @@ def mechanism(
     Gaussian noise at the server, each client in at most 4 rounds
     """
     run = Run(rounds, len(size), cohort or len(size), has_state, secure, apart, counted, server)
-    return calibrated(budget, work, size, run).mechanism
+    made = calibrated(budget, work, size, run).mechanism
+    if made.work.by_example:  # so that a node finds its budget in its method
+        _marks.add(made.work.step, mechanism=made)
+    elif made.uplink is not None:
+        _marks.add(made.uplink.update, mechanism=made)
+    elif made.summed_as is not None:
+        _marks.add(made.summed_as.encode, mechanism=made)
+    return made
 
 
 def calibrated(budget: Budget, work: ClientWork, size: np.ndarray, run: Run) -> Calibrated:

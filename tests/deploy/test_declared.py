@@ -101,7 +101,7 @@ def trained(make, nodes, clients=CLIENTS):
     return run.scan_rounds(method, sampling.full(steps=sgd().steps), clients, method.init(PARAMS), KEY, rounds=1)[1]
 
 
-def test_the_noise_for_each_size_is_compared_and_a_transport_that_drops_the_offer_is_named(capfd):
+def test_the_noise_for_each_size_is_compared_and_a_transport_that_drops_the_offer_is_refused():
     strong, weak = (fedavg(dp_sgd(noise=lambda size, x=x: jax.numpy.array([3.0, x])[size // 50])) for x in (2.0, 1.0))
     nodes = deploy.here(weak, PARAMS, CLIENTS)
     with pytest.raises(ValueError, match=r"node 1: .* for its 50 rows \(2 there and 1 here\)"):
@@ -110,8 +110,8 @@ def test_the_noise_for_each_size_is_compared_and_a_transport_that_drops_the_offe
     def exchange(requests, timeout):
         return nodes.exchange({i: deploy.Request(*one, one.frozen) for i, one in requests.items()}, timeout)
 
-    assert trained(strong, types.SimpleNamespace(exchange=exchange))["reports"] == 2
-    assert "node 1 has not compared its noise" in capfd.readouterr().err
+    with pytest.raises(ValueError, match="node 0 has not compared its noise"):
+        trained(strong, types.SimpleNamespace(exchange=exchange))
 
 
 @functools.cache

@@ -7,6 +7,7 @@ import numpy as np
 import optax
 import pytest
 from deploy.linear import CLIENTS, KEY, PARAMS, ROWS, SAMPLER, SIZES, UPDATES, WORK, Watched, fedavg, trained
+from helpers import study_rounds
 
 from jfed import algorithms, compress, data, deploy, experiment, local, messages, privacy, report, sampling
 from jfed.deploy import _terms
@@ -141,7 +142,7 @@ def test_a_node_with_a_budget_refuses_other_noise_and_messages_beside_the_noise(
     with pytest.raises(ValueError, match="messages that no noise covers"):
         deploy.Node(fedavg(summed_as=CENTRAL), PARAMS, ROWS[0], client=0, budget=private)
     scaffold = functools.partial(algorithms.scaffold, WORK, num_clients=8, uplink=private.uplink)
-    with pytest.warns(messages.NoPrivacyGuarantee), pytest.raises(ValueError, match="it would not hold"):
+    with pytest.raises(ValueError, match="noise"):
         deploy.Node(scaffold, PARAMS, ROWS[0], client=0, budget=private)
 
 
@@ -162,6 +163,29 @@ def test_one_dropped_node_is_not_taken_for_all_although_no_node_reports_its_loss
     assert (row["dropped"], doubts) == (1, []) and "A client was dropped" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("kind", ["remade", slow("chained"), slow("in Python")])
+def test_a_node_finds_its_budget_in_a_part_that_its_method_has_wrapped(kind):
+    private = privacy.mechanism(
+        (privacy.local_dp if kind == "chained" else privacy.example_dp)(8.0), WORK, SIZES, rounds=2
+    )
+    make = {
+        "remade": functools.partial(algorithms.fedprox, private.work, mu=0.1),
+        "chained": fedavg(uplink=optax.chain(private.uplink or optax.identity(), compress.top_k(0.5))),
+        "in Python": functools.partial(study_rounds.averaging, private.work),
+    }[kind]
+    nodes = deploy.Here([deploy.Node(make, PARAMS, ROWS[0], client=0)])
+    method, sizes = make(client_map=deploy.over(nodes)), deploy.population(nodes, ROWS[0])
+    trained(method, 2, clients=sizes)
+    with pytest.raises(ValueError, match="its privacy budget is spent"):
+        trained(method, 2, clients=sizes)
+
+
+def test_a_node_with_simulated_noise_refuses_a_server_that_relies_on_its_secret():
+    _, request = with_budget()
+    with pytest.raises(ValueError, match="the server knows its noise and no epsilon holds"):
+        deploy.Node(fedavg(DP_SGD), PARAMS, ROWS[0], client=0, simulated_noise=True).answer(request)
+
+
 @pytest.mark.parametrize(("place", "value"), [(-4, 1), (-3, 1), (-2, 2)], ids=["start", "size", "steps"])
 def test_a_node_with_a_budget_refuses_other_rows_and_more_steps(place, value):
     node, request = with_budget()
@@ -173,11 +197,11 @@ def test_a_node_with_a_budget_refuses_other_rows_and_more_steps(place, value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["example", "local", "distributed", "central", "sampled"])
-def test_the_budget_of_a_mechanism_lasts_for_its_rounds_and_no_longer(kind):
+def test_a_node_finds_the_budget_of_its_mechanism_which_lasts_for_its_rounds_and_no_longer(kind):
     budget = getattr(privacy, f"{kind.replace('sampled', 'central')}_dp")(8.0)
     private = privacy.mechanism(budget, WORK, SIZES, rounds=6, cohort=4, has_state=kind != "sampled")
     make = fedavg(private.work, summed_as=private.summed_as, uplink=private.uplink)
-    nodes = Watched(deploy.here(make, PARAMS, CLIENTS, budget=private))
+    nodes = Watched(deploy.here(make, PARAMS, CLIENTS))
     trained(make(client_map=deploy.over(nodes, simulated_noise=True)), 6, private.sampler)
     assert nodes.requests["train"]
     for client, request in nodes.requests["train"].items():

@@ -234,7 +234,7 @@ def test_sums_that_nodes_cannot_hide_say_so():
         fedavg(summed_as=noisy)(client_map=deploy.over(None)),
         sampling.poisson(0.5, capacity=8, steps=WORK.steps),
     )
-    with pytest.warns(messages.NoPrivacyGuarantee, match="an epsilon for Poisson sampling does not hold"):
+    with pytest.raises(ValueError, match="an epsilon for Poisson sampling would not hold"):
         jax.eval_shape(method.round, method.init(PARAMS), poisson(CLIENTS._replace(examples=ROWS[0, :0]), KEY, 0), KEY)
     with pytest.raises(ValueError, match="client map is wrapped in a function that hides it"):
         trained(fedavg(summed_as=SECURE)(client_map=lambda *given: deploy.over(None)(*given)))

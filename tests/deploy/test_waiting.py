@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import shutil
 import types
 
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 from deploy.linear import CLIENTS, KEY, PARAMS, SAMPLER, UPDATES, Watched, fedavg, trained
 
 from jfed import deploy, experiment, messages, privacy, report
-from jfed.deploy import _asking
+from jfed.deploy import _asking, _secure_sum
 
 TIMEOUT = 100.0
 
@@ -101,6 +102,58 @@ def test_a_sum_whose_masks_the_server_began_to_remove_is_repeated_only_with_the_
     with pytest.raises(ValueError, match="it needs 8 nodes to stay until its end, and has lost node 7"):
         trained(losing({"unmask": range(4)}, {"mask": [7]}))
     assert list(secure()[0].requests["unmask"]) == [4, 5, 6, 7]  # of the first attempt
+
+
+@pytest.mark.parametrize(("first", "again"), [([], [7]), ([7], [])])
+def test_a_server_that_restarts_repeats_a_sum_only_with_the_same_nodes(first, again, tmp_path):
+    def recorded():
+        run = report.open_run(tmp_path / "run", {}, resume=True)
+        return list(experiment.record(run, method, SAMPLER, CLIENTS, PARAMS, KEY, rounds=1))
+
+    def dies(phase, answers):
+        if phase == "unmask":
+            raise SystemExit
+        return answers
+
+    nodes, method = secure()
+    nodes.reset(dies, train=first)
+    with pytest.raises(SystemExit):
+        recorded()
+    for node in nodes.nodes._nodes.values():  # which restart too
+        node.memory = node.memory
+    nodes.reset(train=again)
+    if again:
+        with pytest.raises(ValueError, match="it needs answers from 8 of its nodes, and node 7 did not answer"):
+            recorded()
+        nodes.reset()
+    ((_, model),) = recorded()
+    np.testing.assert_allclose(model, UPDATES[: 8 - len(first)].mean(0), rtol=1e-6)
+
+
+def test_nodes_do_not_help_a_server_that_repeats_a_sum_with_others(monkeypatch, tmp_path):
+    def recorded():
+        return list(
+            experiment.record(report.open_run(tmp_path / "run", {}), method, SAMPLER, CLIENTS, PARAMS, KEY, rounds=1)
+        )
+
+    nodes, method = secure()
+    nodes.reset()
+    recorded()
+    shutil.rmtree(tmp_path / "run")
+    nodes.reset(train=[7])
+    monkeypatch.setattr(_secure_sum, "_summed_before", lambda *_: [])
+    with pytest.raises(ValueError, match="its secure sum was discarded"):
+        recorded()
+    assert nodes.answers["unmask"] == dict.fromkeys(range(7), [])
+
+
+def test_a_sum_that_declares_no_fewest_needs_three_nodes():
+    pytest.importorskip("cryptography")
+    make = fedavg(summed_as=privacy.fixed_point())
+    nodes = Watched(deploy.here(make, PARAMS, CLIENTS))
+    nodes.reset(train=range(2, 8))
+    with pytest.raises(ValueError, match="it needs answers from 3 of its nodes"):
+        trained(make(client_map=deploy.over(nodes, timeout=0.1)))
 
 
 @pytest.mark.slow

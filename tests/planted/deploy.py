@@ -146,8 +146,8 @@ FAULTS = [
     Fault(
         "node's terms: a sum may lack shares of noise",
         "jfed/deploy/_masking.py",
-        "protection.noise_of, ",
-        "",
+        "protection.noise_of",
+        "0",
         "tests/deploy/test_secure_sums.py -k share_of_their_noise",
     ),
     Fault(
@@ -244,8 +244,8 @@ FAULTS = [
     Fault(
         "restart: the checkpoint forgets whose answers counted",
         "jfed/experiment/training/_deployment.py",
-        'int(saved["run"]), saved["used"])',
-        'int(saved["run"]), None)',
+        'int(saved["run"]), saved["used"],',
+        'int(saved["run"]), None,',
         "tests/deploy/test_restarts.py -k after_the_server_has",
     ),
     Fault(
@@ -450,5 +450,33 @@ FAULTS = [
         "lambda x: x[rows], examples",
         "lambda x: x, examples",
         "tests/deploy/test_leaks.py -k its_test_rows",
+    ),
+    Fault(
+        "private nodes: a node has no budget by default",
+        "jfed/deploy/_terms.py",
+        "if mechanism is None or self.updates",
+        "if True or self.updates",
+        "tests/deploy/test_secrets.py -k has_wrapped",
+    ),
+    Fault(
+        "secure sums: a node forgets its sums when it restarts",
+        "jfed/deploy/_memory.py",
+        "spent, run, last, sums)",
+        "spent, run, last)",
+        "tests/deploy/test_waiting.py -k server_that_restarts",
+    ),
+    Fault(
+        "secure sums: nodes help to repeat a round with others",
+        "jfed/deploy/_memory.py",
+        "if self.summed_in(round_) not in ([], sorted(nodes)):",
+        "if False:",
+        "tests/deploy/test_waiting.py -k do_not_help",
+    ),
+    Fault(
+        "secure sums: two nodes suffice by default",
+        "jfed/deploy/_masking.py",
+        "_FEWEST = 3",
+        "_FEWEST = 2",
+        "tests/deploy/test_waiting.py -k three_nodes",
     ),
 ]

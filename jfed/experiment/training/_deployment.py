@@ -7,6 +7,8 @@ Notation: N clients.
 """
 
 import contextlib
+import os
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -60,10 +62,11 @@ class Deployment:
         if not self.has_nodes:
             return population
         self._size = np.asarray(population.size, np.int64)
+        origin = zlib.crc32(os.fsencode(self._folder.absolute()))
         if saved is None:
-            self._session.resume(0, None)
+            self._session.resume(0, None, origin)
         else:
-            self._session.resume(int(saved["run"]), saved["used"])
+            self._session.resume(int(saved["run"]), saved["used"], origin)
         if not self._is_of_sizes(population):
             return population
         before = self._size if saved is None else saved["size"]
