@@ -8,6 +8,7 @@ import jax
 import optax
 
 from jfed import compress, data, local, mesh, models, parallel, privacy, run
+from jfed._gpu import compiler
 from jfed.core import Tree
 from on_gpu import jfed_rounds, jobs, large_jobs, timing
 from on_gpu.cell import Session
@@ -97,7 +98,7 @@ def compressor(name: str, session: Session) -> None:
     """The cell of a compressor, which encodes an update; "copy" reads and writes the update once."""
     x, began = jax.device_put(large_jobs.update(smoke=session.smoke)), session.clock()
     link = optax.with_extra_args_support(_link(name))
-    encode = jax.jit(lambda x, state, key: link.update(x, state, key=key, round=0))
+    encode = compiler.jit(lambda x, state, key: link.update(x, state, key=key, round=0))
     arguments = x, link.init(x), jax.random.key(1)
 
     def calls() -> Iterator[None]:

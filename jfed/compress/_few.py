@@ -78,3 +78,11 @@ def _placed(payload: dict, rest: dict, shape: tuple[int, ...], dtype: str) -> ja
     for j in range(len(values)):  # which fuses into its reader, as a scatter would not
         flat = jnp.where(index == positions[j], values[j], flat)
     return flat.reshape(shape).astype(dtype)
+
+
+def at_shuffled(x: jax.Array, positions: jax.Array) -> jax.Array:
+    """The entries of an array at flat positions that `jfed.shuffle` has computed.
+
+    Without the check of their bounds, LLVM of JAX 0.11 needs twice as long to compile for each round of a shuffle.
+    """
+    return x.reshape(-1).at[positions].get(mode="fill", fill_value=0)

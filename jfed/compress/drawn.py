@@ -139,7 +139,7 @@ def _message(name: str, x: jax.Array, draw: dict[str, Any], k: int, bound: Bound
     if k * _few.index_type(x.size).itemsize <= _SEED_BYTES:
         return _few.message(name, x, positions, factor, bound)
     decoder = Decoder(name, _scatter, (x.shape, jnp.dtype(x.dtype).name), bound.error < 1, linear=False)
-    return Encoded({"values": factor * x.reshape(-1)[positions]}, draw, decoder, bound)
+    return Encoded({"values": factor * _few.at_shuffled(x, positions)}, draw, decoder, bound)
 
 
 def _positions(draw: dict[str, Any], k: int, d: int) -> jax.Array:

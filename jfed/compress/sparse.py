@@ -181,7 +181,7 @@ def random_k(
     def encode(x: jax.Array, source: Source) -> Encoded:
         d, kept = x.size, _few.kept(amount, x.size)
         words = _noise.scramble(source.shared ^ salt)
-        values = x.reshape(-1)[_drawn(words, kept, d)] * (d / kept if scale == "unbiased" else 1.0)
+        values = _few.at_shuffled(x, _drawn(words, kept, d)) * (d / kept if scale == "unbiased" else 1.0)
         settings = (x.shape, jnp.dtype(x.dtype).name)
         contraction = scale == "none" or d < 2 * kept
         bound = Bound.of_keeping(kept / d, scale == "unbiased")
