@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # this checkout, whatever is
 import jax
 import numpy as np
 
-from jfed import graphs, messages, models
+from jfed import graphs, models
 from jfed.experiment import registry
 from jfed.experiment._protections import checks
 from jfed.experiment.plan import _planning
@@ -56,7 +56,7 @@ def verdict(method: str, workload: tuple, protection: dict) -> str:
     try:
         design, options = _planning.designed([method], None, SIZES | values | protection, train, {})
         workloads = _planning.workloads_of(design, options)
-        with messages.collected() as doubts, workloads.context():
+        with workloads.context():
             _, cells = _planning.planned(design, options, workloads)
             cell = cells[0].first()
             population = cell.clients.of_seed(0)[0]
@@ -70,7 +70,7 @@ def verdict(method: str, workload: tuple, protection: dict) -> str:
     if protection and cell.private is None and "secure_sum" not in cell.system.values:
         return "not needed"
     if cell.private is None:
-        return "in part" if any(doubt.category == messages.NoPrivacyGuarantee.__name__ for doubt in doubts) else "yes"
+        return "yes"
     return "sampled" if getattr(cell.mechanism().sampler, "capacity", None) else "yes"
 
 

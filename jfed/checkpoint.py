@@ -34,6 +34,7 @@ from jfed._checkpoints import additions, by_orbax, shards, steps, workers
 from jfed._distributed import _processes
 from jfed._offload import saving
 from jfed._storage import _files, _snapshots
+from jfed._training import _chacha20
 from jfed.core import Tree
 
 _FORMAT = 1
@@ -407,7 +408,7 @@ def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
 
 
 def _key(array: jax.Array, impl: str | None) -> jax.Array:
-    return array if impl is None else jax.random.wrap_key_data(array, impl=impl)
+    return array if impl is None else jax.random.wrap_key_data(array, impl=_chacha20.generator_named(impl))
 
 
 def _weak(array: jax.Array, sharding: Any) -> jax.Array:

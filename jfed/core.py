@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _sizes, _validate, messages
+from jfed import _machine, _sizes, _validate
 
 Tree = Any
 """Any pytree of arrays."""
@@ -43,7 +43,7 @@ class Drawn:
 
     Attributes:
       why: how one client decides whether or how much another counts, if one does.
-      cure: what a warning advises instead.
+      cure: what a refusal advises instead.
       by_examples: whether a single example can decide it.
       apart: rounds from one part of a client to its next, at least; 0 is unknown.
       by_sampler: whether the note is that of a sampler which `privacy.epsilon` refuses anyway. It then counts as no
@@ -81,20 +81,16 @@ class Drawn:
         return hash(self._compared())
 
     def check(self, summed_as: "Summation | None", work: "ClientWork") -> None:
-        """Warns if the noise of a method does not cover how its clients were chosen."""
+        """Raises a `ValueError` if the noise of a method does not cover how its clients were chosen."""
         apart = 0 if summed_as is None else summed_as.apart
         if self.why and (apart or (work.by_example and self.by_examples)):
-            messages.warn(
-                messages.NoPrivacyGuarantee,
-                f"{self.why}, which the DP guarantee does not cover, so no epsilon holds",
-                self.cure,
-            )
-        elif self.apart and self.apart < apart:
-            messages.warn(
-                messages.NoPrivacyGuarantee,
+            raise ValueError(f"{self.why}, so no epsilon would hold. Train without DP noise, or {self.cure}.")
+        if self.apart and self.apart < apart:
+            raise ValueError(
                 f"correlated(apart={apart}): the noise assumes that a client takes part at most once in {apart} "
-                f"rounds, but this sampler may draw a client again after {self.apart} round(s), so no epsilon holds",
-                f"Use sampling.in_turns with a cohort of at most 1/{apart} of the clients, or set apart={self.apart}",
+                f"rounds, but this sampler may draw a client again after {self.apart} round(s), so no epsilon would "
+                f"hold. Use sampling.in_turns with a cohort of at most 1/{apart} of the clients, or set "
+                f"apart={self.apart}."
             )
 
 

@@ -520,7 +520,7 @@ def test_a_private_run_records_its_epsilon_if_clients_are_drawn_independently(tm
     monkeypatch.setattr(privacy, "epsilon", lambda **given: given)
     monkeypatch.setattr(report, "log", lambda run, row: None)
     method, everyone = reporting(lambda cohort: {"noise": jnp.float32(1.5)}), sampling.full(steps=WORK.steps)
-    given = {"noise": 1.5, "rate": everyone, "delta": 12**-1.1, "clients": 12}
+    given = {"noise": 1.5, "rate": everyone, "delta": 1e-5, "clients": 12}
     for sampler, expected in ((everyone, [given | {"rounds": rounds} for rounds in (2, 4)]), (SAMPLER, [None, None])):
         opened = report.open_run(tmp_path / sampler.__qualname__.split(".")[0], {})
         rows = experiment.record(opened, method, sampler, POPULATION, PARAMS, KEY, rounds=4, every=2)

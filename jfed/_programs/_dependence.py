@@ -38,6 +38,20 @@ def dependent(jaxpr: Jaxpr, inputs: Sequence[bool], labelled: Mapping[str, bool]
     return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, analysis)
 
 
+def of_labelled(program: ClosedJaxpr, inputs: Sequence[bool], name: str) -> list[bool]:
+    """For each operation that gives a value this `label`, whether that value may depend on some of the inputs."""
+    analysis = _Watching({}, has_sources=True, name=name)
+    passes.propagate(program, inputs, analysis)
+    return list(analysis.labels.values())
+
+
+def constants(program: ClosedJaxpr) -> list[Any]:
+    """The arrays that a program closes over, also within its calls and loops."""
+    analysis = _Watching({}, has_sources=False)
+    passes.propagate(program, [False] * len(program.in_avals), analysis)
+    return list(analysis.constants.values())
+
+
 def axes_of_results(program: ClosedJaxpr, axes: Sequence[int | None], name: Any) -> list[int | None]:
     """For a `vmap` of this name over some `axes` of the inputs, 0 for each result that may get one, and else None."""
     uses_name = any(getattr(effect, "name", None) == name for effect in program.effects)
@@ -66,6 +80,24 @@ class _Dependence(passes.Analysis[bool]):
             return [self.has_sources] * len(eqn.outvars)
         within = (any(dependent(body, [False] * len(body.invars), self.labelled)) for body in bodies.inner(eqn))
         return [any(operands) or any(within)] * len(eqn.outvars)
+
+
+@dataclasses.dataclass
+class _Watching(_Dependence):
+    """Notes what it meets, by identity, since the body of a loop is visited several times."""
+
+    name: str = ""
+    labels: dict[int, bool] = dataclasses.field(default_factory=dict)
+    constants: dict[int, Any] = dataclasses.field(default_factory=dict)
+
+    def constant(self, array: Any) -> bool:
+        self.constants[id(array)] = array
+        return False
+
+    def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
+        if label(eqn) == self.name:
+            self.labels[id(eqn)] = self.labels.get(id(eqn), False) or any(operands)
+        return super().operation(eqn, operands)
 
 
 def times_computed(jaxpr: Jaxpr, name: str) -> float:

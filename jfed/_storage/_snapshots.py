@@ -20,6 +20,7 @@ import numpy as np
 
 from jfed import _torch
 from jfed._storage import _formats
+from jfed._training import _chacha20
 from jfed.core import Tree
 
 Encoded = tuple[Any, list[Any]]
@@ -238,7 +239,7 @@ class Decoder:
             case ["jax", number]:
                 return _on_device(self._arrays[number])
             case ["key", impl, number]:
-                return jax.random.wrap_key_data(_on_device(self._arrays[number]), impl=impl)
+                return jax.random.wrap_key_data(_on_device(self._arrays[number]), impl=_chacha20.generator_named(impl))
             case ["object", number, contents, modes]:
                 contents = self.value(contents)
                 return contents if self._known is None else _loaded(self._known.objects[number], contents, modes)

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
-from jfed import _marks, messages
+from jfed import _marks
 from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
 from jfed._training._declaration import UPDATE, Declaration, Message
@@ -75,6 +75,12 @@ def counts(program: ClosedJaxpr) -> Counts:
     return Counts(_dependence.times_computed(used, _TRAINED), _dependence.times_computed(used, _SECURE))
 
 
+def ignores_key(program: ClosedJaxpr, is_key: Sequence[bool]) -> bool:
+    """Whether a training in such a program draws from a key that does not come from these inputs."""
+    used = dataflow.without_unused(program)
+    return not all(_dependence.of_labelled(used, is_key, _TRAINED))
+
+
 def _counted(values: Tree, key: jax.Array, label: str) -> Tree:
     """Ties one labelled number to all values. It reads the key, so that a `vmap` over keys multiplies it."""
     if not _labels.value:
@@ -93,33 +99,23 @@ def check_examples(where: str, work: ClientWork, why: str) -> None:
 
 
 def check_messages(declaration: Declaration, sent: Sequence[Message]) -> None:
-    """Refuses or warns of those of a method's messages that its noise for examples or for clients does not cover."""
+    """Refuses those of a method's messages that its noise for examples or for clients does not cover."""
     name, work = declaration.name, declaration.parts.work
     for message in sent:
         if work is not None and message.reads_examples:
             check_examples(name, work, message.reads_examples)
-        if work is not None and message.further_gradients and work.by_example:
-            messages.warn(
-                messages.NoPrivacyGuarantee,
-                f"{name}(work): {message.further_gradients}, which DP-SGD does not protect, so no epsilon holds",
-                "For a DP guarantee, use DP-SGD with plain FedAvg",
-            )
+        if work is not None and message.further_gradients:
+            check_examples(name, work, message.further_gradients)
         if has_noise(declaration) and _is_seen_singly(message):
-            what = f"{name}(summed_as=...): clients send {message.name}, which the DP noise does not cover"
-            if message.when == "test":  # the model that is published would be made of it
-                raise ValueError(
-                    f"{what}. For a DP guarantee, use a method that sends only model updates, such as fedavg."
-                )
-            messages.warn(
-                messages.NoPrivacyGuarantee,
-                f"{what}, so no epsilon holds",
-                "For a DP guarantee, use a method that sends only model updates, such as fedavg",
+            raise ValueError(
+                f"{name}(summed_as=...): clients send {message.name}, which the DP noise does not cover. For a DP "
+                "guarantee, use a method that sends only model updates, such as fedavg."
             )
 
 
-def warn_of_unprotected(declaration: Declaration, sent: Sequence[Message], state: Tree) -> None:
-    """Warns of those of a method's messages that bypass its secure sum, or the noise of an uplink in its `state`."""
-    is_secure = getattr(declaration.parts.summed_as, "by_clients", False) and not has_noise(declaration)
+def check_bypasses(declaration: Declaration, sent: Sequence[Message], state: Tree) -> None:
+    """Refuses those of a method's messages that bypass its secure sum, or the noise of an uplink in its `state`."""
+    is_secure = getattr(declaration.parts.summed_as, "by_clients", False)
     for message in filter(bypasses_uplink, sent):
         OwnNoise.warn_in(
             state,
@@ -128,23 +124,16 @@ def warn_of_unprotected(declaration: Declaration, sent: Sequence[Message], state
             "use a method that sends only model updates, such as fedavg",
         )
         if is_secure and _is_seen_singly(message):
-            messages.warn(
-                messages.NoPrivacyGuarantee,
+            raise ValueError(
                 f"{declaration.name}(summed_as=...): clients send {message.name} outside the secure sum, so the "
-                "server sees these values for each single client",
-                "For secure aggregation of everything that clients send, use a method that sends only model updates, "
-                "such as fedavg",
+                "server would see these values for each single client. Run this method without a secure sum (in "
+                "compare, with secure_sum=none), or use one that sends only model updates, such as fedavg."
             )
 
 
 def bypasses_uplink(message: Message) -> bool:
     """Whether clients send a message beside their update."""
     return message.up is not None and message.name != UPDATE.name
-
-
-def voids_noise(declaration: Declaration) -> bool:
-    """Whether a method adds noise to the sum of updates, and its server sees something else of single clients."""
-    return has_noise(declaration) and any(map(_is_seen_singly, declaration.messages))
 
 
 def _is_seen_singly(message: Message) -> bool:
@@ -159,7 +148,7 @@ def has_noise(declaration: Declaration) -> bool:
 def handles_noise(gradient_fn: Callable) -> Callable:
     """Marks the `gradient_fn` of a method that `privacy.private_examples` need not examine, and returns it.
 
-    The method declares `further_gradients` where no epsilon holds, or it sends only one of the gradients that it takes.
+    The method declares `further_gradients` to refuse DP-SGD, or it sends only one of the gradients that it takes.
     """
     return _marks.add(gradient_fn, handles_noise=True)
 
@@ -169,10 +158,9 @@ class OwnNoise(NamedTuple):
 
     @classmethod
     def warn_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
-        """Warns if an uplink with this state has such noise, which a method does not consider."""
+        """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider."""
         if nodes(state, cls):
-            messages.warn(
-                messages.NoPrivacyGuarantee,
-                f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee",
-                cure,
+            raise ValueError(
+                f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee. "
+                f"{cure[:1].upper()}{cure[1:]}."
             )

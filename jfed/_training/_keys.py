@@ -12,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jfed._training import _chacha20
 from jfed.core import Cohort, Shared, Tree
 
 SERVER, UPLINK, NO_CLIENT, CLOCK, STOPWATCH, PUBLIC, TEACH, DOWNLINK, NOISE, ADAPTERS, EXCHANGES, INVITATIONS, GRID = (
@@ -50,7 +51,7 @@ def portable(key: jax.Array) -> jax.Array:
     """A key that draws the same numbers however many clients run at once.
 
     JAX draws from keys made for accelerators, `impl="rbg"` and `"unsafe_rbg"`, differently under `vmap`. Such a key is
-    converted to a threefry key; a threefry key is returned unchanged.
+    converted to a threefry key; a threefry key and a secret one are returned unchanged.
 
     >>> key = jax.random.key(0)
     >>> portable(key) is key, jax.random.key_impl(portable(jax.random.key(0, impl="rbg")))
@@ -58,7 +59,7 @@ def portable(key: jax.Array) -> jax.Array:
     """
     portable_impl = "threefry2x32"
     if jnp.issubdtype(key.dtype, jax.dtypes.prng_key):
-        if jax.random.key_impl(key) == portable_impl:
+        if jax.random.key_impl(key) == portable_impl or _chacha20.is_secret(key):
             return key
         if key.ndim:
             return jax.vmap(portable)(key)

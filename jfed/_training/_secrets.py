@@ -11,8 +11,11 @@ from typing import Any, NamedTuple, Self
 import jax
 import numpy as np
 
+from jfed._training import _chacha20
 from jfed._training._influence import OwnNoise
 from jfed.core import Shared, Summation, Tree
+
+WORDS = _chacha20.WORDS
 
 
 class Keys(NamedTuple):
@@ -51,13 +54,13 @@ class SecretNoise(NamedTuple):
 
 
 def fresh() -> np.ndarray:
-    """The words of a new secret, [2] uint32."""
-    return np.frombuffer(os.urandom(8), np.uint32)
+    """The words of a new secret, [WORDS] uint32."""
+    return np.frombuffer(os.urandom(4 * WORDS), np.uint32)
 
 
 def as_key(words: jax.Array) -> jax.Array:
-    """The key of these words."""
-    return jax.random.wrap_key_data(words, impl="threefry2x32")
+    """The key of these words; a run that version 0.8 or earlier has stored has only two."""
+    return jax.random.wrap_key_data(words, impl=_chacha20.GENERATOR if len(words) == WORDS else "threefry2x32")
 
 
 def deployed(shared: Shared, secret: jax.Array | None) -> Shared:

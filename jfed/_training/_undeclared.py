@@ -1,4 +1,4 @@
-"""Warns of a `core.Algorithm` that is made by hand around a method, and so hides what that method declares.
+"""Refuses a `core.Algorithm` that is made by hand around a method, where it hides what that method declares.
 
 Such an algorithm counts as FedAvg. The methods inside it are those that its round names, directly or through other
 functions and objects of the user's.
@@ -6,7 +6,7 @@ functions and objects of the user's.
 
 from typing import Any
 
-from jfed import _marks, messages
+from jfed import _marks
 from jfed._training import _declaration
 from jfed._training._declaration import Declaration
 from jfed._user_code import _variables
@@ -14,7 +14,7 @@ from jfed.core import Algorithm
 
 FIX = (
     "Build the wrapper with algorithms.wrapped(method, init=..., round=..., params=...) or "
-    "method._replace(round=...), so that jfed can see the inner method"
+    "method._replace(round=...), so that jfed can see the inner method."
 )
 
 
@@ -35,25 +35,23 @@ def hidden_in(algorithm: Algorithm) -> list[Declaration]:
 
 
 def warn_of_time(where: str, algorithm: Algorithm) -> None:
-    """Warns if a clock would miss some of the work of a hidden method."""
+    """Raises a `ValueError` if a clock would miss some of the work of a hidden method."""
     for inner in hidden_in(algorithm):
         if inner.works_more():
-            what = (
+            raise ValueError(
                 f"{where}(algorithm): it hides {inner.name} inside a hand-written wrapper, so the simulated time "
-                f"leaves out the extra gradients that {inner.name} computes"
+                f"would leave out the extra gradients that {inner.name} computes. {FIX}"
             )
-            messages.warn(messages.DoubtfulTraining, what, FIX)
 
 
 def warn_of_sampling(algorithm: Algorithm) -> None:
-    """Warns if the clients of a hidden method had to be drawn from the secret of its server."""
+    """Raises a `ValueError` if the clients of a hidden method had to be drawn from the secret of its server."""
     for inner in hidden_in(algorithm):
         if inner.secret is not None:
-            what = (
-                f"the algorithm hides {inner.name} inside a hand-written wrapper, so clients are not sampled in "
-                "secret. The run's key reveals who is sampled, so no epsilon holds for DP"
+            raise ValueError(
+                f"the algorithm hides {inner.name} inside a hand-written wrapper, so the run's key would reveal who "
+                f"is sampled, and no epsilon would hold. {FIX}"
             )
-            messages.warn(messages.NoPrivacyGuarantee, what, FIX)
 
 
 def _is_code(value: Any) -> bool:

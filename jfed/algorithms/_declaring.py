@@ -75,24 +75,21 @@ def _merged(old: tuple[Message, ...], new: tuple[Message, ...]) -> tuple[Message
 def _counting(one_round: Callable, declaration: _declaration.Declaration, messages: tuple[Message, ...]) -> Callable:
     """The round with the bytes of further messages."""
     counted = _merged((MODEL, UPDATE), messages)
-    voids_noise = _influence.voids_noise(declaration)
 
     def round_fn(before: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         after, metrics = one_round(before, cohort, key)
         now = Round(before, after, cohort, key, metrics.get("traffic"))
-        if voids_noise and "noise" in metrics:  # so that `record` claims no epsilon
-            metrics = metrics | {"noise": tree.zeros(metrics["noise"])}
         return after, metrics | {"traffic": _declaration.traffic(counted, now)}
 
     return round_fn
 
 
 def _checking(init: Callable, declaration: _declaration.Declaration, messages: tuple[Message, ...]) -> Callable:
-    """The `init` that warns of messages which stay unprotected; only it knows the model and the uplink's state."""
+    """The `init` that refuses messages which stay unprotected; only it knows the model and the uplink's state."""
 
     def init_fn(params: Tree) -> Tree:
         state = init(params)
-        _influence.warn_of_unprotected(declaration, [one for one in messages if one.is_sent(params)], state)
+        _influence.check_bypasses(declaration, [one for one in messages if one.is_sent(params)], state)
         return state
 
     return init_fn

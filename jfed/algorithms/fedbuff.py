@@ -219,11 +219,9 @@ def _secure_sum(where: str, buffer: int, options: dict[str, Any]) -> Summation |
     if not protection.fewest:
         return None
     if _marks.of(options.get("client_map")).nodes is not None:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"{where}(summed_as=...): deployed nodes send their updates without masks, so the server sees each update "
-            "and only simulates the secure sum",
-            "For real secure aggregation, deploy a synchronous method, such as fedavg",
+        raise ValueError(
+            f"{where}(summed_as=...): deployed nodes would send their updates without masks, so the server would see "
+            "each of them. For secure aggregation deploy a synchronous method, such as fedavg, or leave out summed_as."
         )
     if protection.fewest > buffer:
         prefix = where if where == "fedasync" else f"{where}(buffer={buffer})"  # FedAsync has no such argument

@@ -158,7 +158,9 @@ def _check_repeats(ids: np.ndarray, weights: np.ndarray) -> None:
 def _secret(key: jax.Array) -> jax.Array:
     """A new secret whenever the program runs. It reads the round's key, so that no compiler moves it out of a loop."""
     (words,) = flat(key)
-    (words,) = _cores.on_host(lambda _: [_secrets.fresh()], [jax.ShapeDtypeStruct((2,), jnp.uint32)], words)
+    (words,) = _cores.on_host(
+        lambda _: [_secrets.fresh()], [jax.ShapeDtypeStruct((_secrets.WORDS,), jnp.uint32)], words
+    )
     return _secrets.as_key(words)
 
 

@@ -5,14 +5,13 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from jfed import algorithms, declare, messages, privacy, sampling
+from jfed import algorithms, declare, privacy, sampling
 from jfed._training._declaration import Guarantee, with_guarantee
 from jfed.core import Algorithm, ClientWork, Sampler
+from jfed.privacy.budgets import default_delta
 from jfed.privacy.mechanisms import poisson_sampler
 
 __all__ = ["dp_fedavg"]
-
-_LARGE_DELTA = 0.01
 
 
 def _poisson(work: ClientWork, cohort: int | None, num_clients: int) -> Sampler:
@@ -39,16 +38,11 @@ def _check(sampler: Any) -> None:
         )
 
 
-def delta_of(num_clients: int) -> float:
-    """The delta of a population, as in McMahan et al. 2018."""
-    return num_clients**-1.1
-
-
 def _calibrated(
     epsilon: float, rounds: int, delta: float | None, sampler: Sampler, num_clients: int
 ) -> tuple[float, float]:
     """The noise multiplier of a run, and its delta."""
-    delta = delta_of(num_clients) if delta is None else delta
+    delta = default_delta(num_clients) if delta is None else delta
     return privacy.noise_for(epsilon, rounds=rounds, delta=delta, rate=sampler, clients=num_clients), delta
 
 
@@ -62,7 +56,7 @@ def accountant(
       rounds: of the run.
       cohort: the expected number of clients in a round; None takes all.
       num_clients: the size of the population.
-      delta: by default num_clients^-1.1.
+      delta: by default 1e-5, or num_clients^-1.1 if that is less.
 
     Returns:
       `rounds completed -> epsilon`.
@@ -99,7 +93,7 @@ def dp_fedavg(
       cohort: the expected number of clients in a round, who are drawn by Poisson sampling; None takes all.
       num_clients: the size of the population.
       clip_norm: the largest norm of an update.
-      delta: by default num_clients^-1.1.
+      delta: by default 1e-5, or num_clients^-1.1 if that is less.
       **options: those of `algorithms.federated`, except `summed_as`.
 
     Returns:
@@ -109,13 +103,6 @@ def dp_fedavg(
         raise ValueError(
             "dp_fedavg(summed_as=...): DP-FedAvg sums the updates with its own Gaussian mechanism, so it cannot use "
             "yours. Give `summed_as` to the other methods only."
-        )
-    if delta is None and delta_of(num_clients) > _LARGE_DELTA:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"dp_fedavg: the default delta, num_clients**-1.1, is {delta_of(num_clients):.2g} for {num_clients} "
-            "clients, which is too large for a meaningful privacy guarantee",
-            "Give delta=1e-5, or use more clients",
         )
     sampler = _sampler(cohort, num_clients, work.steps)
     noise, delta = _calibrated(epsilon, rounds, delta, sampler, num_clients)

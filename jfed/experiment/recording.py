@@ -13,7 +13,7 @@ import numpy as np
 from jfed import _sizes, _validate, checkpoint, ledger, mesh, messages, plot, report
 from jfed._distributed import _processes
 from jfed._storage import _files
-from jfed._training import _choices
+from jfed._training import _chacha20, _choices
 from jfed.core import Algorithm, Population, Sampler, Traffic, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
@@ -63,6 +63,7 @@ def record(
     save_first: bool = True,
     save_last: bool = True,
     ahead: bool | Together = False,
+    may_diverge: bool = False,
 ) -> Iterator[tuple[dict, Tree]]:
     """Runs rounds and records metrics, checkpoints and bytes by client in a run folder, with a progress bar.
 
@@ -95,9 +96,9 @@ def record(
     | `train_NAME` | the last mean of each term that the loss logs |
     | `server_NAME` | the last value of each metric that the `update` of `algorithms.build` returns |
     | `reports`, `dropped`, `steps` | sums since the previous row, if the algorithm has these metrics |
-    | `saturated`, `beyond_grid`, `too_few` | the same, for secure sums and noise at the clients |
+    | `saturated`, `beyond_grid`, `widened`, `too_few` | the same, for secure sums and noise at the clients |
     | `sampled`, `late`, `interrupted`, `partial` | the same, under `systems.clocked` |
-    | `epsilon` | so far, of a budget; or for delta = clients^-1.1, with `privacy.gaussian` and a Poisson sampler |
+    | `epsilon` | so far, of a budget; or beside its `delta`, with `privacy.gaussian` and a Poisson sampler |
     | `clipping_norm`, `clipped` | under a budget for sums, the last round's norm and share of clipped clients |
     | `bytes_up`, `bytes_down` | bytes sent by and to all clients since the run began |
     | `seconds` | time spent, over all parts of a resumed run |
@@ -108,6 +109,9 @@ def record(
     | `gradient_calls` | of a client since the run began, in a comparison on a problem |
     | `trained_tokens` | since the run began, in a comparison on a corpus, which also has `tokens_per_second` |
     | `learning_rate` | of the last step, for a strategy on a corpus |
+
+    With a `privacy.secret_key`, the folder has no `train_` columns, no `clipped` and no `labels_by_client.csv`, since
+    no noise covers them.
 
     `report.costs_to` reads from these what it took to reach a target.
 
@@ -128,7 +132,7 @@ def record(
       sampler: `(population, key, t) -> Cohort`.
       population: the data of all clients, on the device or, as a `Source`, on the host.
       params: the initial model.
-      key: the run's key.
+      key: the run's key. With a `privacy.secret_key`, a resumed run takes that of its checkpoint.
       rounds: T.
       every: rounds between rows.
       evaluate: `params -> {name: number}`, such as test accuracy; by default nothing is evaluated. A result with the
@@ -155,6 +159,8 @@ def record(
       ahead: whether the next rounds train on another thread while a row is yielded, so that runs on several devices
         train at once if you take their rows in turns. The first yield then comes before any round, with the row of
         round 0 or of the checkpoint. It never donates. A comparison passes the program that its seeds share.
+      may_diverge: whether NaN in the model, or a client that is dropped whenever it trains, is a result; else it ends
+        in an error.
 
     Yields:
       `(row, params)` after every `every` rounds.
@@ -208,7 +214,8 @@ def record(
     counts |= nodes.like(population)
     with _doubts.kept(run.folder, writer=run.writer):
         within = streaming.within_round if isinstance(streaming, Stepwise) else None
-        start, state, counts, between = _beginning.begun(run, algorithm, params, key, counts, client_state, within)
+        beginning = _beginning.begun(run, algorithm, params, key, counts, client_state, within)
+        start, state, counts, key, between = beginning
         population = nodes.resumed(population, counts.pop("nodes", None))
     if nodes.has_nodes:
         spending = Spending(algorithm, sampler, population, params)  # with the sizes of nodes that are down
@@ -235,7 +242,8 @@ def record(
         yield row, shown_of(state)
     if start == rounds and not between:
         return
-    if run.writer and not start:
+    is_secret = _chacha20.is_secret(key)
+    if run.writer and not (start or is_secret):
         _write_labels(run.folder, population)
 
     options: dict[str, Any] = {"rounds": rounds, "start": start, "every": every, "donate": donate}
@@ -262,7 +270,7 @@ def record(
         moments = _choices.throughout(choices, runs(sampler, population, state, key, **options))
     moments = Ahead(moments) if ahead and not (isinstance(ahead, Together) or nodes.has_nodes) else moments
     model = shown_of(state) if ahead else None
-    divergence = Divergence(algorithm, sampler, population, key)
+    divergence = Divergence(algorithm, sampler, population, key, may_diverge=may_diverge)
     divergence.keep(start, state, params, donated=donate)
     del state  # which the first round may then free
     began, counted = time.monotonic() - (between or row)["seconds"], start
@@ -321,6 +329,8 @@ def record(
             row = {"round": moment.round} | results | _totals(moment.metrics) | added_up | rates
             row |= spending.after(moment) | results
             divergence.see(moment, row, is_last=moment.round == rounds)
+            if is_secret:
+                row = {name: x for name, x in row.items() if name in results or not _is_of_examples(name)}
             divergence.keep(moment.round, moment.state, params, donated=donate)
             report.log(run, row)
             if write_log is not None:
@@ -365,6 +375,11 @@ def fairness(
         lines = [f"{i},{value:.5g}\n" for i, value in enumerate(percent) if np.isfinite(value)]
         (run.folder / "accuracy_by_client.csv").write_text("client,accuracy\n" + "".join(lines), encoding="utf-8")
     return {f"clients_{name}": value for name, value in report.fairness(percent).items()}
+
+
+def _is_of_examples(column: str) -> bool:
+    """Whether a column is computed from the clients' examples without noise."""
+    return column.startswith("train_") or column in ("clipped", "mean_norm", "max_norm")
 
 
 def _write_labels(folder: Path, population: Population | Source) -> None:

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, messages, tree
+from jfed import _validate, declare, tree
 from jfed._distributed import _varying
 from jfed._training import _clock, _keys, _optimizer
 from jfed.availability import Duration
@@ -101,11 +101,9 @@ def ad_psgd(
     optimizer = optimizer_of("ad_psgd", optimizer)
     client_map = vectorised() if client_map is None else client_map
     if work.by_example:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
+        raise ValueError(
             "ad_psgd(work with DP-SGD): a fast peer trains several times in a round, so an epsilon that is computed "
-            "from the number of rounds does not hold",
-            "Use gossip.dpsgd, in which each peer trains once per round",
+            "from the number of rounds does not hold. Use gossip.dpsgd, in which each peer trains once per round."
         )
 
     def init_fn(params: Tree) -> PairsState:

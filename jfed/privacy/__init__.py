@@ -9,22 +9,23 @@
     secure_sum  fixed_point  masks  chain      sums of masked integers; several summations in a row
     private_examples                           noise in local training, for the privacy of single examples
     epsilon  noise_for                         what noise guarantees, and the noise that a guarantee needs
+    secret_key                                 the key of a run whose model is to be private
     frequent_words  votes                      words that many users have
     secagg                                     secure aggregation, message by message
     attacks                                    what an update or a model gives away
 
 `gaussian`, `correlated`, `discrete_gaussian` and the sums are values of `summed_as`, which `fedavg` and most other
 methods take. The extra `jfed[privacy]`
-installs the packages for keys and accounting. All noise comes from `jax.random`, which is no cryptographic generator,
-and from the run's key; `docs/privacy.md` teaches the budgets, and has the limits. What follows is for those who
+installs the packages for keys and accounting. All noise comes from the run's key, which must be a `secret_key` unless
+the run is an experiment; `docs/privacy.md` teaches the budgets, and has the limits. What follows is for those who
 assemble the parts themselves.
 
 **Which function protects whom.**
 
   * `secure_aggregation` and `secure_sum` hide a client's update from an honest-but-curious server and clients. The
     first keeps the saving of compression; the second sums decoded updates, at 4 bytes a parameter. They hide nothing
-    else, and a method warns if its clients send more: FedGCN's sums of features, SplitFed's activations and labels,
-    AFL's losses, and the statistics that CCVR, HeteroFL and FedRolex collect after training.
+    else, and a method is refused if its clients send more: FedGCN's sums of features, SplitFed's activations and
+    labels, AFL's losses, and the statistics that CCVR, HeteroFL and FedRolex collect after training.
   * `gaussian` (DP-FedAvg) and `correlated` (DP-FTRL, for clients that cannot be sampled at random) protect all data of
     a client from all who see the model; the server is trusted. `chain(gaussian(...), secure_sum(largest=1.0))` adds
     secure aggregation.
@@ -40,15 +41,14 @@ The accounting takes only the samplers that `noise_for` lists. For a small popul
 of `sampling.poisson`.
 
 **What voids a guarantee.** Noise is calibrated to the most that one client, or one example, can add to a sum. That
-bound fails if one client can change the weights of others. Such a combination still trains, but a warning names the
-cause and the fix, and `experiment.record` writes no epsilon. If a wrapper such as `clocked` voids the guarantee, the
-metric `"noise"` reads 0, although noise is still added. `experiment.record` counts the rounds within a wrapper too.
+bound fails if one client can change the weights of others. Such a combination raises a `ValueError` that names the
+cause and the fix, at the latest when its round is traced. `experiment.record` counts the rounds within a wrapper too.
 
   * User-level DP holds with `sampling.uniform`, `poisson`, `full` and `in_turns`; with `availability.dropout`,
     `distributed_steps` and `over_time`; and with `clocked`, also with a `deadline` or `in_time`. It is void with
     `with_replacement`, `by_size` and `distinct_by_size`; with `availability.available`, `drop` and `partial_work`; with
     auctions; with `clocked` and `first`, `available`, `sends` or another selection; and in FedGCN and SplitFed.
-    `correlated` also warns of samplers that may draw a client again too soon.
+    `correlated` also refuses samplers that may draw a client again too soon.
   * Example-level DP holds with a `loss` given to `build`, and with a term added by `work.remake`. It is void in
     Per-FedAvg, pFedMe and FedMatch; with any `remake` that takes several gradients or reads other examples; if clients
     are chosen by their loss; and with optimizers that read the loss.
@@ -66,6 +66,7 @@ from jfed.privacy.budgets import Budget, central_dp, distributed_dp, example_dp,
 from jfed.privacy.by_example import private_examples
 from jfed.privacy.discrete import discrete_gaussian
 from jfed.privacy.frequent import frequent_words, votes
+from jfed.privacy.keys import secret_key
 from jfed.privacy.mechanisms import Mechanism, mechanism
 from jfed.privacy.secure import secure_aggregation
 from jfed.privacy.summing import chain, fixed_point, masks, secure_sum
@@ -94,6 +95,7 @@ __all__ = [
     "noise_for",
     "private_examples",
     "secagg",
+    "secret_key",
     "secure_sum",
     "votes",
 ]

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _marks, messages
+from jfed import _marks
 from jfed._programs import _dependence
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys
@@ -87,13 +87,13 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
         if _marks.of(marked).inside_clipping and is_whole_batch(batch(0), private.batch_size):
             use = use._replace(bypasses_noise=True)
         if use.several_gradients:
-            _warn("takes several gradients in a step", "compute only one gradient in each step")
-        elif use.bypasses_noise and not is_whole_batch(batch(0), private.batch_size):
-            _warn("reads examples and changes the size of the batch", "keep the batch size unchanged")
-        elif use.bypasses_noise:
+            raise _refusal("takes several gradients in a step", "compute only one gradient in each step")
+        if use.bypasses_noise and not is_whole_batch(batch(0), private.batch_size):
+            raise _refusal("reads examples and changes the size of the batch", "keep the batch size unchanged")
+        if use.bypasses_noise:
             jax.eval_shape(lambda: changed(shared, client, params, batch))  # raises for a loss that mixes examples
             if use.other_examples:
-                _warn("reads examples outside the step's batch", "read examples only from batch(0)")
+                raise _refusal("reads examples outside the step's batch", "read examples only from batch(0)")
             return private.add_noise(plain)(shared, client, params, batch)
         return changed(shared, client, params, batch)
 
@@ -102,11 +102,9 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
     return noted(gradient_fn, private._replace(plain=plain))
 
 
-def _warn(what: str, cure: str) -> None:
-    messages.warn(
-        messages.NoPrivacyGuarantee,
-        f"work.remake(change): the change {what}, which DP-SGD does not protect, so no epsilon holds",
-        cure,
+def _refusal(what: str, cure: str) -> ValueError:
+    return ValueError(
+        f"work.remake(change): the change {what}, which DP-SGD does not protect. Train without DP-SGD, or {cure}."
     )
 
 

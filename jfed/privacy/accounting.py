@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from jfed import _machine, _validate, messages
+from jfed import _machine, _validate
 from jfed._programs import _executables
 from jfed._storage import _cache
 from jfed.core import Sampler
@@ -47,8 +47,8 @@ def epsilon(
         `distributed_steps` and `over_time`.
       accountant: `"pld"`, by the distribution of the privacy loss, is tighter than `"rdp"`, by Renyi divergences, which
         cannot count clients that a full cohort leaves out.
-      clients: N, for `sampling.poisson`, where one client more can leave out another if its `capacity` is
-        reached (Ganesh et al. 2025, arXiv:2508.15089). Without it, a warning says that this is not counted.
+      clients: N, which `sampling.poisson` needs, since one client more can leave out another if its `capacity` is
+        reached (Ganesh et al. 2025, arXiv:2508.15089).
 
     Returns:
       The epsilon of the (epsilon, delta)-DP guarantee; infinity if `noise` is 0.
@@ -83,8 +83,8 @@ def noise_for(
         `sampling.full`, also under `availability.dropout`, `distributed_steps` and `over_time`.
       accountant: `"pld"` (privacy loss distribution) is tighter than `"rdp"` (Renyi DP), which cannot account for
         clients that a full cohort leaves out.
-      clients: the population size N, for `sampling.poisson`, where one more client can displace another if its
-        `capacity` is reached. Without it, a warning says that this is not accounted for.
+      clients: the population size N, which `sampling.poisson` needs, since one more client can displace another if its
+        `capacity` is reached.
 
     Returns:
       The noise multiplier z, to pass as `noise` to `gaussian`, `discrete_gaussian` or `correlated`.
@@ -244,13 +244,10 @@ def _drawn(where: str, rate: float | Sampler, clients: int | None, accountant: s
     if (capacity := getattr(rate, "capacity", None)) is None:
         return _Drawn(found)
     if clients is None:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"{where}(rate={name}): the sampler keeps at most {capacity} clients, and the epsilon holds only if "
-            "Poisson sampling never draws more",
-            "Give clients=N, the size of the population, to account for rounds that draw more",
+        raise ValueError(
+            f"{where}(rate={name}): the sampler keeps at most {capacity} clients, and rounds that draw more raise "
+            "epsilon. Give clients=N, the size of the population, to account for them."
         )
-        return _Drawn(found)
     _validate.at_least_one(where, "clients", clients, "it is the number of clients in the population")
     if capacity >= clients:
         return _Drawn(found)

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 from jfed import _validate
 
 _LOCAL_NORM = 0.3
+_DELTA = 1e-5
 
 
 class _DefaultNorm(float):
@@ -127,6 +128,11 @@ def example_dp(
     """
     _validate.flags("example_dp", sampling=sampling)
     return _checked(Budget("example", epsilon, delta, clip, apart, sampling))
+
+
+def default_delta(units: int) -> float:
+    """The delta for so many clients or examples; n^-1.1 is that of McMahan et al. 2018."""
+    return min(_DELTA, units**-1.1)
 
 
 def _without_default_norm(value: Any) -> Any:

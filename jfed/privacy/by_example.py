@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _origins, _validate, messages, tree
+from jfed import _marks, _origins, _validate, tree
 from jfed._programs._probe import influence_each_other
 from jfed._training import _linked
 from jfed._training._influence import with_noise
@@ -31,11 +31,11 @@ def private_examples(
     An example is in one batch of an epoch. If a client trains E epochs in each of R rounds, its examples have the
     guarantee `privacy.epsilon(noise=noise, rounds=E * R, delta=...)`; two data sets are neighbours if one example is
     replaced by an empty one. `local.poisson_batches` amplifies this. The loss that a round reports, the mean of its
-    batches' losses, is not private, so the client optimizer receives it only if it needs it, with a warning.
+    batches' losses, is not private, so a client optimizer that needs it is refused.
 
     Methods that use examples in another way than by one gradient a step have no such guarantee. Mime, MimeLite,
-    q-FedAvg, AFL, IFCA and FedKSeed refuse this work; Per-FedAvg, FedMatch, pFedMe with several inner steps, and SemiFL
-    with thresholds by client warn.
+    q-FedAvg, AFL, IFCA, FedKSeed, Per-FedAvg, FedMatch, pFedMe with several inner steps, and SemiFL with thresholds by
+    client refuse this work.
 
     The norm that is clipped is that of the trained parameters. It leaves out what a method freezes, as `fine_tune`,
     LoRA and FedRep do, and arrays that the optimizer freezes, as with `optax.freeze`.
@@ -45,9 +45,9 @@ def private_examples(
 
     A later `remake` of this work stays private. A change of the gradient that reads the batch or its loss, or that
     mixes examples, is applied to each example alone and clipped with it, and so are all changes before it. Other
-    changes, such as a proximal term or an augmentation, are applied to the noisy gradient of the batch. A change warns
-    if it takes several gradients in a step, or reads other batches or `shared.examples`. Terms in the client optimizer
-    see only the noisy gradient.
+    changes, such as a proximal term or an augmentation, are applied to the noisy gradient of the batch. A change is
+    refused if it takes several gradients in a step, or reads other batches or `shared.examples`. Terms in the client
+    optimizer see only the noisy gradient.
 
     The following go unnoticed, and void the guarantee: a `start`, `step` or `finish` that reads examples, put in by
     `work._replace`; examples that a function closes over, or that a method keeps in `client.state` or `shared.extra`;
@@ -180,18 +180,16 @@ def _guarded(remake: Callable, change: Callable) -> ClientWork:
 
 
 def _without_loss(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-    """The same client optimizer, which receives the loss only if it needs it: the loss has no noise."""
+    """The same client optimizer, which does not receive the loss, since that has no noise."""
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, *, value: Any = None, **extra: Any) -> tuple:
         try:
             return optimizer.update(updates, state, params, **extra)
         except (TypeError, ValueError, KeyError):
-            result = optimizer.update(updates, state, params, value=value, **extra)
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            "private_examples(work): its optimizer reads the loss, which has no noise, so no epsilon holds",
-            "Use another optimizer, such as optax.sgd(0.1)",
+            optimizer.update(updates, state, params, value=value, **extra)  # raises an error with another cause
+        raise ValueError(
+            "private_examples(work): its optimizer reads the loss, which has no noise, so no epsilon would hold. Use "
+            "another optimizer, such as optax.sgd(0.1)."
         )
-        return result
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)

@@ -29,14 +29,13 @@ from jfed.privacy import _by_size, _former, _norms, summing, users
 from jfed.privacy._norms import excess_of_noise as excess_of_noise
 from jfed.privacy._whole import whole_messages
 from jfed.privacy.accounting import Releases
-from jfed.privacy.budgets import _LOCAL_NORM, Budget, _without_default_norm
+from jfed.privacy.budgets import _LOCAL_NORM, Budget, _without_default_norm, default_delta
 from jfed.privacy.by_example import private_examples
 from jfed.privacy.discrete import discrete_gaussian
 
 LOCAL_NORM = _LOCAL_NORM
 """The default clipping norm of local DP, at most."""
 
-_DELTA = 1e-5
 _DEVIATIONS = 6  # of a Poisson cohort's size above its mean; a round that is full costs privacy
 _REPORTING = 0.8  # the share of clients whose noise must suffice under distributed DP
 
@@ -163,7 +162,7 @@ def calibrated(budget: Budget, work: ClientWork, size: np.ndarray, run: Run) -> 
         "mechanism", "cohort", cohort, 1, num_clients, "a round cannot have more clients than the population"
     )
     units = int(np.sum(size)) if budget.kind == "example" else num_clients
-    budget = _without_default_norm(budget)._replace(delta=budget.delta or min(_DELTA, units**-1.1))
+    budget = _without_default_norm(budget)._replace(delta=budget.delta or default_delta(units))
     sampler = sampling.full(steps=work.steps) if cohort == num_clients else _cyclic(cohort, work.steps)
     if budget.kind == "example":
         return Calibrated(_for_examples(budget, work, size, run, sampler))

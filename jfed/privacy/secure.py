@@ -7,6 +7,7 @@ differential privacy has a known norm instead, and is rotated.
 Notation: C updates of a sum at most, A quantised arrays, b bits of the quantiser, L = 2^(b - 1) - 1 levels above 0.
 """
 
+import dataclasses
 import math
 from typing import Any
 
@@ -15,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _noise, _origins, _validate, tree
+from jfed._checkpoints.additions import Addition
 from jfed._training import _keys
 from jfed._training._summands import OnGrid, Protection, Static, Wide, is_on_grid, packed, signed, unpacked
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
@@ -26,10 +28,36 @@ _DEVIATIONS = 3.5  # that the grid of a rotated message covers
 _WORD = 32
 _FRACTION = 16  # bits of a level, by which a number is rounded up or down
 _WIDER = 2.0**16  # the range of a `Wide` array over that of an update
+_WIDENING = 6  # doublings of the range of numbers that are not quantised, after a round in which one lay beyond it
+_MOST_DOUBLINGS = 60
+
+
+@dataclasses.dataclass(frozen=True)
+class _NoName:
+    """The key of a node's child that has the path of the node itself."""
+
+    def __str__(self) -> str:
+        return ""
+
+
+@jax.tree_util.register_pytree_with_keys_class
+@dataclasses.dataclass(frozen=True)
+class _Ranges:
+    """The state of a secure sum. In the checkpoints of version 0.8 and earlier, it is `of_grid` alone."""
+
+    of_grid: jax.Array  # [A]
+    doublings: Addition  # [] int32, of `largest`
+
+    def tree_flatten_with_keys(self) -> tuple[tuple, None]:
+        return ((_NoName(), self.of_grid), (jax.tree_util.GetAttrKey("doublings"), self.doublings)), None
+
+    @classmethod
+    def tree_unflatten(cls, _: None, children: tuple) -> "_Ranges":
+        return cls(*children)
 
 
 @_origins.recorded
-def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = True) -> Summation:
+def secure_aggregation(*, fewest: int = 3, largest: float = 10.0, masks: bool = True) -> Summation:
     """Sums messages under masks, without undoing the compression of the uplink.
 
     With `compress.quantize(b)`, a number takes `ceil(log2(2 L C + 1))` bits: 14 for 4 bits and 1,000 clients. Clients
@@ -37,8 +65,9 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
     as its end; a method such as SCAFFOLD, whose server tracks the clients' states, shortens the whole message instead.
     Sketches, `random_k` and `rotate` are added as they are sent, and the server decodes their sum. Any other number
     takes 32 bits, as in `secure_sum`. Running statistics, scalars and shares such as prototypes take 64, and may be
-    65,536 times as large. The metric `"saturated"` counts all numbers beyond their range, and `"beyond_grid"` the
-    quantised ones among them.
+    65,536 times as large. If one of these lies beyond its range, it is clipped, or the message shortened, in that round
+    only: the range is 64 times as wide from then on, and the metric `"widened"` is 1. The metrics `"saturated"` and
+    `"beyond_grid"` count the numbers beyond their range.
 
     To set the range of `quantize`, the sum also shows the server a histogram of the clients' largest magnitudes in each
     array. A client with about k times the mean weight counts k times in it.
@@ -47,8 +76,9 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
     `"reports"` = 0. FedBuff sums each buffer.
 
     Args:
-      fewest: the smallest number of updates whose sum the server may decrypt.
-      largest: the largest magnitude of a number that is not quantised; see `fixed_point`.
+      fewest: the smallest number of updates whose sum the server may decrypt. With 2, each client can compute the
+        other's update from the new model.
+      largest: the first range of a number that is not quantised; see `fixed_point`.
       masks: whether clients agree on keys and send masked, packed messages. False gives the same bits much faster.
 
     Returns:
@@ -72,20 +102,21 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
         enough = jnp.sum(clients.without_repeats().weight > 0) >= fewest
         return enough, clients._replace(weight=jnp.where(enough, clients.weight, 0.0))
 
-    def prepare(ranges: jax.Array, shared: Shared, clients: Cohort) -> dict:
-        slots = len(clients.ids)
+    def prepare(state: _Ranges, shared: Shared, clients: Cohort) -> dict:
+        slots, ranges = len(clients.ids), state.of_grid
         if _most(clients) < fewest:
             raise ValueError(
                 f"secure_aggregation(fewest={fewest}): a round has at most {_most(clients)} updates, so every sum "
                 "would be discarded. Lower `fewest`, or sample more clients in a round."
             )
         weights = jnp.where(jnp.isfinite(clients.weight) & (clients.weight > 0), clients.weight, 0.0)
+        heavier = clients._replace(weight=jnp.ldexp(clients.weight, state.doublings.value))  # a range follows weights
         return {
             "most": Static(_most(clients)),
             "ranges": jnp.broadcast_to(ranges, (slots, len(ranges))),
             "shares": _rule().shares(weights, _most(clients)) if len(ranges) else None,
-            "fine": fine.prepare((), shared, clients),
-            "wide": coarse.prepare((), shared, clients),
+            "fine": fine.prepare((), shared, heavier),
+            "wide": coarse.prepare((), shared, heavier),
             "masks": masking and masking.prepare((), shared, if_enough(clients)[1]),
         }
 
@@ -99,13 +130,14 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
         )
         if wide := {place: x.values for place, x in enumerate(nodes) if isinstance(x, Wide)}:
             codes["wide"] = coarse.encode(Precise(wide), shared, client, row["wide"])
+        codes["fine"]["saturated"] += row.get("unfit", jnp.uint32(0))
         codes["structure"] = Static(structure)
         if masking is None:
             return codes
         return unpacked(packed(masking.encode(codes, shared, client, row["masks"])), codes)
 
-    def decode(total: dict, ranges: jax.Array, shared: Shared, clients: Cohort, rows: dict) -> tuple[Tree, Tree, dict]:
-        enough, counted = if_enough(clients)
+    def decode(total: dict, state: _Ranges, shared: Shared, clients: Cohort, rows: dict) -> tuple[Tree, Tree, dict]:
+        ranges, (enough, counted) = state.of_grid, if_enough(clients)
         if masking is not None:
             total = masking.decode(total, (), shared, counted, rows["masks"])[0]
         total = tree.select(enough, total, tree.zeros(total))
@@ -117,16 +149,20 @@ def secure_aggregation(*, fewest: int = 2, largest: float = 10.0, masks: bool = 
             metrics = optax.tree.add(metrics, more)
         quantised = iter(_summed(total, ranges, rows["shares"], shared))
         message = total["structure"].value.unflatten([next(quantised) if x is None else x for x in others])
-        if "beyond" in total:
-            metrics = {"saturated": metrics["saturated"] + total["beyond"], "beyond_grid": total["beyond"]}
+        widened = (metrics["saturated"] > 0).astype(jnp.int32)
+        doublings = jnp.minimum(state.doublings.value + _WIDENING * widened, _MOST_DOUBLINGS)
+        beyond = metrics["saturated"] + total.get("beyond", jnp.uint32(0))
+        metrics = {"saturated": beyond, "beyond_grid": beyond, "widened": widened}
         if len(ranges):
             bits = tuple(bits for _, bits, _ in total["like"].value)
             this = _grid.Round(shared.round, jnp.sum(counted.weight > 0), _most(clients), bits)
             ranges = _rule().next_ranges(ranges, total, this)
-        return message, ranges, metrics | {"too_few": (~enough).astype(jnp.int32)}
+        after = _Ranges(ranges, state.doublings._replace(value=doublings))
+        return message, after, metrics | {"too_few": (~enough).astype(jnp.int32)}
 
-    def init(message: Tree) -> jax.Array:
-        return jnp.full(sum(map(is_on_grid, jax.tree.leaves(message, is_leaf=is_on_grid))), _FIRST_RANGE)
+    def init(message: Tree) -> _Ranges:
+        arrays = sum(map(is_on_grid, jax.tree.leaves(message, is_leaf=is_on_grid)))
+        return _Ranges(jnp.full(arrays, _FIRST_RANGE), Addition(jnp.zeros((), jnp.int32), jnp.array(True)))
 
     _marks.add(encode, protects=Protection(fewest=fewest, fitted=_fitted))
     return _unrounded.declared(Summation(init, prepare, encode, decode, by_clients=True), _within_ranges)
@@ -198,13 +234,17 @@ def _rounded_at_random(array: OnGrid, largest: jax.Array, own: _grid.Shares, dra
 
 
 def _fitted(weighted: Tree, row: dict) -> tuple[jax.Array, dict]:
-    """The factor with which no number of a message lies beyond its grid, and the row by which `encode` applies it."""
-    arrays = [x.values for x in jax.tree.leaves(weighted, is_leaf=is_on_grid) if is_on_grid(x)]
-    if not arrays:
-        return jnp.ones(()), row
-    peaks = jnp.array([jnp.max(jnp.abs(x), initial=0.0) for x in arrays], float)
-    factor = 1 / jnp.clip(jnp.nan_to_num(jnp.max(peaks / (row["ranges"] * row["shares"].weight))), 1.0, 1e30)
-    return factor, row | {"fit": factor}
+    """The factor with which no number of a message lies beyond its range, and the row by which `encode` applies it."""
+    ranges, peaks, unfit = iter(row["ranges"]), [jnp.zeros(())], jnp.uint32(0)
+    for node in _nodes(weighted, row)[0]:
+        if is_on_grid(node):
+            peaks.append(jnp.max(jnp.abs(node.values), initial=0.0) / (next(ranges) * row["shares"].weight))
+            continue
+        (values,), most = jax.tree.leaves(node), row["wide" if isinstance(node, Wide) else "fine"]["most"]
+        peaks.append(jnp.max(jnp.abs(values.astype(float)), initial=0.0) / most)
+        unfit += jnp.sum(jnp.abs(values.astype(float)) > most, dtype=jnp.uint32)
+    factor = 1 / jnp.clip(jnp.nan_to_num(jnp.max(jnp.array(peaks, float))), 1.0, 1e30)
+    return factor, row | {"fit": factor, "unfit": unfit}
 
 
 def _summed(total: dict, ranges: jax.Array, shares: _grid.Shares, shared: Shared) -> list[OnGrid]:

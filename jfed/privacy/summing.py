@@ -125,7 +125,7 @@ def fixed_point(*, largest: float = 10.0) -> Summation:
     number of clients times the largest weight.
 
     `largest` is the magnitude of a number in an update, before it is weighted. The metric `"saturated"` counts numbers
-    beyond it, which are sent as `largest`.
+    beyond it, which are sent as `largest`; `experiment.record` then stops. `secure_aggregation` widens its range.
 
     Raises:
       ValueError: when traced, if a message holds integers.

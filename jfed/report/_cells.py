@@ -22,7 +22,7 @@ TUNING_CURVES = "tuning_curves"
 """Names the JSON file of a cell that has the `Grid` of its tuning."""
 
 OF_CLOCKS = ("sampled", "late", "interrupted", "partial")
-SUMMED = ("reports", "dropped", "steps", "saturated", "beyond_grid", "too_few", *OF_CLOCKS)
+SUMMED = ("reports", "dropped", "steps", "saturated", "beyond_grid", "widened", "too_few", *OF_CLOCKS)
 """The columns of the metrics that are sums since the row before."""
 
 

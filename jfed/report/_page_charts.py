@@ -33,6 +33,7 @@ _WORDS = {
     "too_few": "discarded rounds",
     "epsilon": "ε",
     "beyond_grid": "numbers beyond the grid",
+    "widened": "rounds that widened the secure sum's range",
     "clipping_norm": "clipping norm",
     "clipped": "share of clipped clients",
 }

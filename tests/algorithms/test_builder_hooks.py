@@ -140,9 +140,9 @@ def test_the_servers_state_selects_clients_and_enters_the_tested_model_and_updat
     assert np.isnan(method.round(state, cohort_of([12, 12], WORK), key)[1]["server"]["norm"])
 
 
-def test_selection_warns_that_user_level_dp_does_not_hold():
+def test_selection_is_refused_under_user_level_dp():
     method = build(WORK, state=lambda params: jnp.zeros(12), select=least_used, update=descend, summed_as=NOISE)
-    with pytest.warns(messages.NoPrivacyGuarantee, match="select"):
+    with pytest.raises(ValueError, match="select"):
         jax.eval_shape(lambda: one_round(method))
 
 

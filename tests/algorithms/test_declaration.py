@@ -213,9 +213,9 @@ def test_no_other_server_tracks_the_clients_states():
 
 
 @pytest.mark.parametrize("name", ["ccvr", "fedgcn", "splitfed_v1", "afl"])
-def test_a_message_outside_a_secure_sum_is_reported(name):
+def test_a_message_outside_a_secure_sum_is_refused(name):
     work, make = METHODS[name]
-    with pytest.warns(messages.NoPrivacyGuarantee, match=f"{name}.*outside the secure sum"):
+    with pytest.raises(ValueError, match=f"{name}.*outside the secure sum"):
         jax.eval_shape(make(work, summed_as=privacy.secure_sum()).init, PARAMS)
 
 
@@ -225,11 +225,10 @@ def test_a_message_that_the_model_does_not_need_is_not_reported():
 
 
 @pytest.mark.parametrize("name", cases("splitfed_v1", further=["fedgcn"]))
-def test_a_message_without_noise_is_reported_and_no_epsilon_is_claimed(name):
+def test_a_message_without_noise_is_refused(name):
     work, make = METHODS[name]
-    with pytest.warns(messages.NoPrivacyGuarantee, match=f"{name}.*no epsilon holds"):
-        method = make(work, summed_as=NOISE, client_map=vectorised())
-    assert metrics_of(method, names=["noise"]) == [0]
+    with pytest.raises(ValueError, match=f"{name}.*which the DP noise does not cover"):
+        make(work, summed_as=NOISE, client_map=vectorised())
 
 
 def test_noise_for_clients_is_refused_if_the_tested_model_is_made_without_it():

@@ -134,7 +134,7 @@ FURTHER += [("scaffold", name) for name in ("nothing", "an uplink", "a random up
 FURTHER += [("scaffold", "all three, on data and messages")]
 
 
-@pytest.mark.filterwarnings("ignore::jfed.messages.NoPrivacyGuarantee", "ignore:scaffold.*drift apart")
+@pytest.mark.filterwarnings("ignore:scaffold.*drift apart")
 @pytest.mark.parametrize(
     ("method", "beside"), cases(("fedavg", "all three"), ("fedavg", "central DP"), further=FURTHER)
 )

@@ -355,12 +355,9 @@ def test_a_regression_with_a_loss_of_ones_own_is_offered_only_metrics_that_it_ha
 
 
 @pytest.mark.slow
-def test_a_schedule_as_the_learning_rate_warns_and_one_as_decay_counts_rounds(tmp_path):
-    with (
-        pytest.warns(UserWarning, match="starts anew in every round"),
-        pytest.raises(ValueError, match="no such metric"),
-    ):
-        compared(["fedavg"], tmp_path, learning_rate=optax.linear_schedule(0.1, 0, 4), metric="none")
+def test_a_schedule_as_the_learning_rate_is_refused_and_one_as_decay_counts_rounds(tmp_path):
+    with pytest.raises(ValueError, match="start anew in every round"):
+        compared(["fedavg"], tmp_path, learning_rate=optax.linear_schedule(0.1, 0, 4))
     loss = compared(["fedavg"], tmp_path, decay=lambda round: round < 2)["fedavg"]["loss"][0]
     assert loss[0] == loss[1]
 

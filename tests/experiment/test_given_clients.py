@@ -184,8 +184,8 @@ def test_the_value_255_in_masks_is_no_label_beside_values_that_count_up(mine):
     assert population.examples["y"][0, 0].tolist() == test["y"][0, 0].tolist() == [0, 1, 2, -100]
 
 
-def test_rows_of_several_clients_get_a_warning():
-    with pytest.warns(messages.DoubtfulData, match="lists 2 rows more than once"):
+def test_rows_of_several_clients_are_refused():
+    with pytest.raises(ValueError, match="lists 2 rows more than once"):
         clients_of(partition=[[0, 1, 2], [1, 2, 3], [2, 4]])
 
 

@@ -23,8 +23,6 @@ from jfed.experiment import registry
 from jfed.experiment.cell import initial
 from jfed.experiment.training import _checks
 
-pytestmark = pytest.mark.filterwarnings("ignore:dp_fedavg. the default delta.* for 6 clients")
-
 ROUNDS, CLIENTS = 30, 6
 BODY, NORM, HEAD = {"body/kernel", "body/bias"}, {"norm/scale", "norm/bias"}, {"head/kernel", "head/bias"}
 ALL = BODY | NORM | HEAD

@@ -7,7 +7,7 @@ import pytest
 from helpers.cluster_processes import HOUSE
 from helpers.small_comparisons import cells_of
 
-from jfed import algorithms, declare, messages, run
+from jfed import algorithms, declare, run
 from jfed.experiment import command, options, registry
 from jfed.experiment.plan import _ambiguities, _recipe
 from jfed.experiment.plan._sources import resolve
@@ -15,7 +15,7 @@ from jfed.experiment.plan._sources import resolve
 
 def checked(cells, shared):
     for cell in cells:
-        _ambiguities.warn(cell, shared)
+        _ambiguities.check(cell, shared)
 
 
 def test_the_manual_has_the_rows_of_the_table():
@@ -69,18 +69,18 @@ def test_a_repeated_list_to_tune_adds_its_values(monkeypatch):
         command.compare("--methods fedprox --tune mu=1,2 --tune epochs=4 mu=2,3".split())
 
 
-def test_a_declaration_that_gives_the_servers_rate_to_the_clients_is_warned_of():
+def test_a_declaration_that_gives_the_servers_rate_to_the_clients_is_refused():
     def check(**declared):
         checked(cells_of([declare.method("Mine", **declared)(lambda work, learning_rate=1.0: None)]), {})
 
-    with pytest.warns(messages.DoubtfulComparison, match="at_server"):
+    with pytest.raises(ValueError, match="at_server"):
         check()
     check(at_server=())
     check(at_server=("learning_rate",))
     checked(cells_of(list(registry.spellings("method")), momentum=0.9, tasks=2), {})
 
 
-def test_an_epsilon_that_is_not_that_of_privacy_is_warned_of():
-    with pytest.warns(messages.NoPrivacyGuarantee, match="fedkseed:epsilon"):
+def test_an_epsilon_that_is_not_that_of_privacy_is_refused():
+    with pytest.raises(ValueError, match="fedkseed:epsilon"):
         checked(cells_of(["fedavg", "fedkseed"], epsilon=8.0), {"epsilon": 8.0})
     checked(cells_of(["fedavg"], epsilon=8.0), {"epsilon": 8.0})

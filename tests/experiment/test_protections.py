@@ -226,10 +226,9 @@ def test_a_vocabulary_or_the_features_of_a_graph_that_were_counted_on_the_client
         planned(["fedavg"], None, graph, {"privacy": "local:8", "standardise": True, "partition": "iid"})
 
 
-def test_dp_fedavg_shows_no_epsilon_for_a_model_with_the_moments_of_its_clients(tmp_path):
-    with pytest.warns(messages.NoPrivacyGuarantee, match="moments for standardising.* no epsilon holds"):
-        result = compared(["dp_fedavg:epsilon=0.3,delta=1e-3"], tmp_path, standardise=True, cohort=None, rounds=1)
-    assert "epsilon" not in result.cells[0].curves and "ε" not in result.caption
+def test_dp_fedavg_is_refused_for_a_model_with_the_moments_of_its_clients(tmp_path):
+    with pytest.raises(ValueError, match="no epsilon would hold.*moments for standardising.*public_data="):
+        compared(["dp_fedavg:epsilon=0.3,delta=1e-3"], tmp_path, standardise=True, cohort=None, rounds=1)
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,12 @@ import dp_accounting as dp
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from helpers.cases import cases
 from helpers.small_comparisons import cells_of, compared
+from jax.flatten_util import ravel_pytree
 
-from jfed import algorithms, messages, report
+from jfed import algorithms, experiment, messages, privacy, report
+from jfed._training import _declaration
 from jfed.experiment import kept
 from jfed.experiment._protections import secret, signal
 
@@ -31,10 +34,9 @@ def with_own_steps(work, **options):
 
 @pytest.mark.slow
 def test_dp_sgd_accounts_the_steps_that_each_client_has_taken_also_after_a_kill(tmp_path):
-    given = {"privacy": "example:2", "partition": "iid", "batch_size": 10}
-    with pytest.warns(messages.NoPrivacyGuarantee, match="exceeded the budget of epsilon=2"):
-        killed(1, [with_own_steps], tmp_path, **given)
-        result = compared([with_own_steps], tmp_path, resume=True, **given)
+    given = {"privacy": "example:2", "partition": "iid", "batch_size": 10, "local_steps": 15}
+    killed(1, [with_own_steps], tmp_path, **given)
+    result = compared([with_own_steps], tmp_path, resume=True, **given)
     step = dp.PoissonSampledDpEvent(1 / 4, dp.GaussianDpEvent(cells_of(["fedavg"], **given)[0].mechanism().noise))
     expected = [0, *(dp.pld.PLDAccountant().compose(step, 2 * 3 * i).get_epsilon(1e-5) for i in range(1, 6))]
     rows = csv.DictReader(next(tmp_path.rglob("epsilon_by_client.csv")).read_text().splitlines())
@@ -43,9 +45,10 @@ def test_dp_sgd_accounts_the_steps_that_each_client_has_taken_also_after_a_kill(
 
 
 @pytest.mark.slow
-def test_the_advice_for_a_method_with_its_own_steps_keeps_the_budget(tmp_path):
-    result = compared([with_own_steps], tmp_path, privacy="example:2", partition="iid", local_steps=15, strict=True)
-    np.testing.assert_allclose(result["with_own_steps"]["epsilon"][0, -1], 2, rtol=2e-3)
+def test_more_steps_than_a_budget_covers_end_a_run_before_it_is_saved(tmp_path):
+    with pytest.raises(ValueError, match="exceeded the budget of epsilon=2.* Set `local_steps`"):
+        compared([with_own_steps], tmp_path, privacy="example:2", partition="iid", batch_size=10)
+    assert all(row["epsilon"] <= 2 for row in report.rows(tmp_path / "with_own_steps"))
 
 
 @pytest.mark.parametrize(
@@ -77,7 +80,7 @@ def test_the_default_norm_allows_for_the_server_of_each_method(tmp_path):
 
 @pytest.mark.slow
 def test_a_secret_gives_other_noise_outlives_a_kill_and_is_gone_at_the_end(tmp_path):
-    given = {"privacy": "central:8,sampling=False,bands=1", "secret": True, "keep_models": True}
+    given = {"privacy": "central:8,sampling=False,bands=1", "secret": True}
     killed(1, ["fedavg"], tmp_path / "killed", **given)
     (path,) = tmp_path.rglob(secret.FILE)
     assert path.parent.stat().st_mode & 0o077 == 0
@@ -90,3 +93,47 @@ def test_a_secret_gives_other_noise_outlives_a_kill_and_is_gone_at_the_end(tmp_p
     assert np.all(other["fedavg"]["loss"] != whole["fedavg"]["loss"])
     assert not path.parent.exists()
     assert "knows the seed" not in str(other) and (path.parents[1] / kept.FILE).exists()
+
+
+def kept_model(folder, method="fedavg"):
+    return ravel_pytree(experiment.load_model(folder, method)[1])[0]
+
+
+CENTRAL = {"privacy": "central:8,sampling=False,bands=1,clip=1", "rounds": 1}
+OWN_NOISE = {"uplink": privacy.local_gaussian(clip=1.0, noise=1.0), "rounds": 1}
+
+
+@pytest.mark.parametrize("given", cases(CENTRAL, further=[OWN_NOISE]))
+def test_a_kept_model_has_secret_noise_and_nothing_exact_beside_it(given, tmp_path):
+    first, _ = (compared(["fedavg"], tmp_path / name, keep_models=True, **given) for name in "ab")
+    assert np.all(kept_model(tmp_path / "a") != kept_model(tmp_path / "b"))
+    assert not {"train_loss", "clipped", "clients_mean"} & first["fedavg"].keys()
+    assert not list(tmp_path.rglob("labels_by_client.csv")) and not list(tmp_path.rglob("checkpoints"))
+    assert compared(["fedavg"], tmp_path / "a", resume=True, **given).table() == first.table()
+
+
+@pytest.mark.parametrize("given", cases(CENTRAL, further=[OWN_NOISE]))
+def test_an_experiment_repeats_itself_and_hands_out_no_model(given, tmp_path):
+    first, second = (compared(["fedavg"], tmp_path / name, **given) for name in "ab")
+    assert first["fedavg"]["loss"] == second["fedavg"]["loss"] and "knows the seed" in first.caption
+    with pytest.raises(ValueError, match="noise comes from its seed.*secret=True"):
+        kept_model(tmp_path / "a")
+    with pytest.raises(ValueError, match="secret was None, is True.*retrain_changed"):
+        compared(["fedavg"], tmp_path / "a", resume=True, keep_models=True, accept_changes=True, **given)
+    with pytest.raises(ValueError, match="would not be private"):
+        compared(["fedavg"], tmp_path / "c", secret=False, keep_models=True, **given)
+
+
+@pytest.mark.slow
+def test_the_file_of_a_private_model_holds_no_personal_ones(tmp_path):
+    compared(["ditto"], tmp_path, test=0.25, secret=True, **CENTRAL)
+    with np.load(tmp_path / "ditto" / kept.FILE) as arrays:
+        assert all(name.startswith("global/") for name in arrays.files)
+    assert np.any(
+        ravel_pytree(experiment.load_model(tmp_path, "ditto", client=1)[1])[0] != kept_model(tmp_path, "ditto")
+    )
+
+
+def test_dp_fedavg_has_the_delta_of_all_budgets():
+    (cell,) = cells_of(["dp_fedavg:epsilon=1"])
+    assert _declaration.of(cell.made().algorithm).guarantee.delta == 1e-5

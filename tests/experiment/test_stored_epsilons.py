@@ -1,17 +1,14 @@
 """A run of `dp_fedavg` that version 0.5 has begun shows one delta in all its rows, its summaries and its caption."""
 
-import dataclasses
 import json
 import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
-from helpers.small_comparisons import cells_of
 from released import methods
 
 from jfed import report
-from jfed.experiment import _released
 
 dp_accounting = pytest.importorskip("dp_accounting")
 EPSILON, DELTA, ROUNDS = 1.0, 1e-5, 3
@@ -50,15 +47,3 @@ def test_a_curve_that_already_has_two_deltas_gets_one(folder):
     rows[-1]["epsilon"] = expected()[-1]  # as version 0.6 continues it
     (seeds_in(folder)[0] / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     np.testing.assert_allclose(methods.dp_fedavg(folder, seeds=1).cells[0].curves["epsilon"][0], expected(), rtol=5e-3)
-
-
-@pytest.mark.parametrize("field", ["exposes", "exposes_clients"])
-def test_rows_without_a_guarantee_stay_as_they_are(field, folder):
-    (cell,) = cells_of(["dp_fedavg:epsilon=1,delta=1e-5"], rounds=ROUNDS, cohort=...)
-    exposed = cell.with_workload(dataclasses.replace(cell.workload, **{field: "the model holds the means. Omit them."}))
-    seed = seeds_in(folder)[0]
-    stored = report.rows(seed)
-    _released.restate_epsilons(seed.parent, exposed)
-    assert report.rows(seed) == stored
-    _released.restate_epsilons(seed.parent, cell)
-    assert report.rows(seed) != stored

@@ -60,7 +60,7 @@ def outcome(method, examples, **values):
         warnings.simplefilter("ignore")
         try:
             cell = planned({"one": method}, None, values.pop("train", None), values)[1][0]
-            _ambiguities.warn(cell, {})
+            _ambiguities.check(cell, {})
             traced = _checks.traced(cell, cell.workload.metric, 1)
         except ValueError as error:
             return {"refusal": str(error)}

@@ -19,6 +19,6 @@ def test_d2_warns_of_a_cohort_without_all_peers():
         jax.eval_shape(method.round, method.init(jnp.zeros(())), cohort, KEY)
 
 
-def test_ad_psgd_warns_that_the_epsilon_of_dp_sgd_does_not_hold():
-    with pytest.warns(messages.NoPrivacyGuarantee, match="Use gossip.dpsgd"):
+def test_ad_psgd_refuses_dp_sgd():
+    with pytest.raises(ValueError, match="Use gossip.dpsgd"):
         gossip.ad_psgd(privacy.private_examples(WORK, clip=1.0, noise=1.0, batch_size=2), RING)

@@ -23,7 +23,7 @@ from helpers.small_graphs import (
 )
 from scipy.special import softmax, xlogy
 
-from jfed import algorithms, clients, core, data, graphs, local, messages, models, privacy, tree
+from jfed import algorithms, clients, core, data, graphs, local, models, privacy, tree
 from jfed.algorithms.on_graphs.fedpub import random_graph
 from jfed.algorithms.on_graphs.gcfl import minimum_cut, warping_distances
 
@@ -157,7 +157,7 @@ def test_fedgcn_agrees_with_a_plain_loop_and_counts_its_sums_once(hops):
 
 
 def test_fedgcn_says_that_noise_does_not_cover_its_sums():
-    with pytest.warns(messages.NoPrivacyGuarantee, match="sums of their features"):
+    with pytest.raises(ValueError, match="sums of their features"):
         algorithms.fedgcn(work_of(GCN), summed_as=privacy.gaussian(clip=1.0, noise=1.0, clients=4), **OPTIONS)
 
 

@@ -135,22 +135,10 @@ def test_one_client_does_not_decide_about_others(name):
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_noise_warns_of_clients_that_decide_about_others(name):
+def test_noise_refuses_clients_that_decide_about_others(name):
     method = algorithms.fedavg(SGD, summed_as=SUMS["gaussian"], client_map=lanes(1))
-    with pytest.warns(UserWarning, match="which the DP guarantee does not cover, so no epsilon holds"):
+    with pytest.raises(ValueError, match="so no epsilon would hold"):
         jax.eval_shape(lambda: run(REFUSED[name], method, problem.POPULATION))
-
-
-def test_a_round_whose_wrapper_compares_clients_reports_no_noise_for_the_accountant():
-    work = local.gradient(lambda w, x, key: (w - x) ** 2)
-    method = algorithms.fedavg(work, summed_as=SUMS["gaussian"], client_map=lanes(1))
-    cohort = Cohort(*np.array([[0], [0], [1], [1]], np.int32), np.ones(1, np.float32), np.ones(1, np.float32))
-
-    def noise(drawn):
-        return method.round(method.init(0.0), cohort._replace(drawn=drawn), KEY)[1]["noise"]
-
-    with pytest.warns(UserWarning, match="no epsilon holds"):
-        assert jax.jit(lambda: (noise(Drawn()), noise(Drawn("it compares", "stop"))))() == (Z, 0)
 
 
 def test_cohorts_of_all_samplers_can_be_joined():
@@ -159,12 +147,12 @@ def test_cohorts_of_all_samplers_can_be_joined():
     assert jax.eval_shape(lambda t: jax.lax.switch(t, samplers, problem.POPULATION, KEY, t), 0).ids.shape == (3,)
 
 
-def test_correlated_noise_warns_of_samplers_that_draw_a_client_again_too_soon():
+def test_correlated_noise_refuses_samplers_that_draw_a_client_again_too_soon():
     assert cancelling(CLIP, Z).apart == 2
     in_turns = sampling.in_turns(5, steps=STEPS)  # each client in every third round
     for sampler, apart, holds in ((in_turns, 3, True), (in_turns, 4, False), (SOME, 2, False), (SOME, 1, True)):
         drawn = jax.eval_shape(sampler, problem.POPULATION, KEY, jnp.int32(0)).drawn
-        with contextlib.nullcontext() if holds else pytest.warns(UserWarning, match="Use sampling.in_turns"):
+        with contextlib.nullcontext() if holds else pytest.raises(ValueError, match="Use sampling.in_turns"):
             drawn.check(cancelling(CLIP, Z)._replace(apart=apart), SGD)
 
 
@@ -270,10 +258,8 @@ def test_methods_of_the_builder_that_read_examples_beside_the_loss_refuse_noise_
 
 
 @pytest.mark.parametrize("name", sorted(USE_MORE))
-def test_methods_that_use_examples_otherwise_refuse_noise_for_them_or_warn(name):
-    bypasses = name in ("qfedavg", "afl", "ifca", "mime", "mimelite", "fedkseed")
-    expect, kind = (pytest.raises, ValueError) if bypasses else (pytest.warns, UserWarning)
-    with expect(kind, match="which DP-SGD does not protect"):
+def test_methods_that_use_examples_otherwise_refuse_noise_for_them(name):
+    with pytest.raises(ValueError, match="which DP-SGD does not protect"):
         METHODS[name][1](TINY)
 
 
@@ -287,9 +273,9 @@ def test_an_example_acts_by_its_clipped_gradients_alone(name):
     problem.close(*states, tolerance=1e-3)
 
 
-def test_noise_for_examples_warns_of_clients_chosen_by_their_loss():
+def test_noise_for_examples_refuses_clients_chosen_by_their_loss():
     method = algorithms.fedavg(TINY, client_map=lanes(1))
-    with pytest.warns(UserWarning, match="comparing their losses, which the DP guarantee does not cover"):
+    with pytest.raises(ValueError, match="comparing their losses, so no epsilon would hold"):
         jax.eval_shape(lambda: run(REFUSED["power_of_choice"], method, problem.POPULATION))
     assert jax.eval_shape(lambda: run(REFUSED["tiers"], method, problem.POPULATION))
 
@@ -316,10 +302,10 @@ def test_noise_for_examples_refuses_a_loss_that_compares_them(loss):
         jax.eval_shape(method.round, method.init(PARAMS), cohort_of([3], work), KEY)
 
 
-def test_an_optimizer_that_needs_the_loss_of_private_examples_gets_it_with_a_warning():
+def test_an_optimizer_that_needs_the_loss_of_private_examples_is_refused():
     work = local.sgd(lambda w, x, key: (w - x) ** 2, optax.polyak_sgd(), batch_size=1)
     method = algorithms.fedavg(privacy.private_examples(work, clip=1.0, noise=1.0, batch_size=1), client_map=lanes(1))
-    with pytest.warns(UserWarning, match="its optimizer reads the loss"):
+    with pytest.raises(ValueError, match="its optimizer reads the loss"):
         jax.eval_shape(method.round, method.init(0.0), cohort_of([0], work)._replace(examples=np.ones(9)), KEY)
 
 
@@ -329,20 +315,20 @@ UPLINK = privacy.local_gaussian(clip=1.0, noise=1.0)
 @pytest.mark.parametrize(
     "name", ["afl", "fednova", "ifca", "mime", "mimelite", "qfedavg", "scaffold", "feddc", "fedproto"]
 )
-def test_noise_at_a_client_warns_of_methods_that_send_more_than_it_sees(name):
+def test_noise_at_a_client_refuses_methods_that_send_more_than_it_sees(name):
     work, make = METHODS[name]
-    with pytest.warns(UserWarning, match="clients send .*, so privacy.local_gaussian"):
+    with pytest.raises(ValueError, match="clients send .*, so privacy.local_gaussian"):
         make(work, uplink=UPLINK).init(PARAMS)
 
 
-def test_noise_at_a_client_warns_of_the_features_that_ccvr_sends_after_training():
-    with pytest.warns(UserWarning, match="statistics of their features after training, so privacy.local_gaussian"):
+def test_noise_at_a_client_refuses_the_features_that_ccvr_sends_after_training():
+    with pytest.raises(ValueError, match="statistics of their features after training, so privacy.local_gaussian"):
         algorithms.ccvr(SGD, uplink=UPLINK).init(PARAMS)
 
 
-def test_error_feedback_warns_of_noise_that_it_would_take_back():
+def test_error_feedback_refuses_noise_that_it_would_take_back():
     link = compress.error_feedback(optax.chain(UPLINK, compress.top_k(0.5)))
-    with pytest.warns(UserWarning, match="cancel the noise of earlier ones"):
+    with pytest.raises(ValueError, match="cancel the noise of earlier ones"):
         jax.eval_shape(lambda: link.update(PARAMS, link.init(PARAMS), key=KEY))
     before = optax.chain(UPLINK, compress.error_feedback(compress.top_k(0.5)))
     assert jax.eval_shape(lambda: before.update(PARAMS, before.init(PARAMS), key=KEY))

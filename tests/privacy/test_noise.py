@@ -231,8 +231,8 @@ def test_only_samplers_that_the_accountant_assumes_are_accepted():
     poisson = sampling.equally_weighted(sampling.poisson(0.01, capacity=10, steps=WORK.steps))
     given = {"noise": 1.0, "rounds": 10, "delta": 1e-5, "accountant": "rdp"}
     assert privacy.epsilon(rate=poisson, clients=10, **given) == privacy.epsilon(rate=0.01, **given)
-    with pytest.warns(UserWarning, match="at most 10 clients, and .* Give clients=N"):
-        assert privacy.epsilon(rate=poisson, **given) == privacy.epsilon(rate=0.01, **given)
+    with pytest.raises(ValueError, match="at most 10 clients, and .* Give clients=N"):
+        privacy.epsilon(rate=poisson, **given)
     with pytest.raises(ValueError, match="Use accountant='pld'"):
         privacy.epsilon(rate=poisson, clients=11, **given)
     fewer = availability.distributed_steps(

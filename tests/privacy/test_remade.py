@@ -110,37 +110,25 @@ def side_by_side(gradient, shared, client, params, batch):
 
 
 @pytest.mark.parametrize(
-    ("change", "why", "expected"),
+    ("change", "why"),
     cases(
-        (twice, "several gradients", clipped(-3 - X)),
-        (plus(lambda sums, shared, batch: shared.examples[0]), "outside the step's batch", clipped(X[0] - X)),
+        (twice, "several gradients"),
+        (plus(lambda sums, shared, batch: shared.examples[0]), "outside the step's batch"),
         further=[
-            (in_a_loop, "several gradients", clipped(-X)),
-            (side_by_side, "several gradients", clipped(-X)),
-            (
-                plus(lambda sums, shared, batch: batch(1).examples.sum() / 2),
-                "outside the step's batch",
-                clipped(-X / 2),
-            ),
+            (in_a_loop, "several gradients"),
+            (side_by_side, "several gradients"),
+            (plus(lambda sums, shared, batch: batch(1).examples.sum() / 2), "outside the step's batch"),
         ],
     ),
 )
-def test_what_clipping_cannot_cover_warns(change, why, expected):
-    with pytest.warns(UserWarning, match=f"{why}.*no epsilon holds"):
-        np.testing.assert_allclose(step(remade(change)), expected, atol=1e-6)
+def test_what_clipping_cannot_cover_is_refused(change, why):
+    with pytest.raises(ValueError, match=f"{why}.*which DP-SGD does not protect"):
+        step(remade(change))
 
 
-def test_a_method_that_warns_itself_does_so_once():
-    with pytest.warns(UserWarning, match="no epsilon holds") as caught:
-        method = algorithms.perfedavg_fo(PRIVATE, alpha=0.1, client_map=vectorised())
-        cohort = core.Cohort(*jnp.array([[0], [0], [3], [1]]), jnp.ones(1), X)
-        jax.eval_shape(method.round, method.init(0.0), cohort, jax.random.key(0))
-    assert len(caught) == 1
-
-
-def test_a_later_term_of_the_optimizer_gets_the_loss_only_with_a_warning():
+def test_a_later_term_of_the_optimizer_does_not_get_the_loss():
     by_loss = links.add(lambda params, **given: given["value"])
-    with pytest.warns(UserWarning, match="its optimizer reads the loss"):
+    with pytest.raises(ValueError, match="its optimizer reads the loss"):
         step(PRIVATE.remake(lambda gradient, optimizer: (gradient, optax.chain(by_loss, optimizer))))
 
 

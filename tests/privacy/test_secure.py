@@ -138,6 +138,28 @@ def test_all_numbers_beyond_the_grid_are_counted_until_it_has_grown():
     assert logs[1]["saturated"] == 0
 
 
+@pytest.mark.parametrize("masks", cases(False, further=[True]))
+def test_the_range_of_plain_numbers_widens_after_a_round_that_exceeds_it(masks):
+    updates, sizes = 100 * normal(4, 50), [1, 2, 3, 4]
+    steps, logs, _ = rounds_of(clients_with(updates, sizes), 3, summed_as=secure(masks=masks))
+    assert [(int(log["widened"]), bool(log["saturated"])) for log in logs] == [(1, True), (0, False), (0, False)]
+    np.testing.assert_allclose(steps[1:], [np.average(updates, 0, sizes)] * 2, atol=1e-4)
+
+
+def test_the_control_variates_of_scaffold_stay_those_of_its_server_beyond_the_range():
+    method = algorithms.scaffold(SGD, num_clients=4, summed_as=secure(), client_map=clients.lanes(1))
+    cohort, state = clients_with(1e3 * normal(4, 5)), method.init(jnp.zeros(5))
+    one_round = jax.jit(method.round)
+    for t in range(60):
+        state, _ = one_round(state, cohort, jax.random.key(t))
+    np.testing.assert_allclose(method.params(state), cohort.examples.mean(0), atol=0.1)
+
+
+def test_by_default_the_sum_of_two_updates_is_refused():
+    with pytest.raises(ValueError, match=r"fewest=3.*at most 2 updates"):
+        rounds_of(clients_with(normal(2, 4)), 1, summed_as=privacy.secure_aggregation())
+
+
 @pytest.mark.parametrize("words", cases("random_k:0.25", further=["rotate+random_k:0.5"]))
 def test_shared_sparsity_keeps_its_saving_and_its_result(words):
     cohort = clients_with(0.1 * normal(5, 256), [1, 2, 1, 3, 1])
@@ -280,7 +302,7 @@ def test_statistics_counts_and_scalars_may_be_far_larger_than_an_update(masks):
     rows = summed_as.prepare(summed_as.init(summand), shared, cohort)
     codes = [summed_as.encode(summand, shared, *tree.take((cohort, rows), jnp.int32(i))) for i in range(3)]
     total, _, metrics = summed_as.decode(
-        optax.tree.add(optax.tree.add(*codes[:2]), codes[2]), jnp.zeros(0), shared, cohort, rows
+        optax.tree.add(optax.tree.add(*codes[:2]), codes[2]), summed_as.init(summand), shared, cohort, rows
     )
     chex.assert_trees_all_close(total, optax.tree.scale(3, message), rtol=1e-5)
     assert metrics["saturated"] == 0

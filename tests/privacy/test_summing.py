@@ -125,9 +125,8 @@ def test_methods_that_need_single_messages_refuse_to_sum_codes(method):
         make(work, summed_as=privacy.fixed_point())
 
 
-@pytest.mark.filterwarnings("ignore:.*outside the secure sum")
 @pytest.mark.slow
-@pytest.mark.parametrize("method", SUMMED)
+@pytest.mark.parametrize("method", [name for name in SUMMED if name not in ("afl", "ccvr", "fedgcn", "splitfed_v1")])
 def test_all_other_methods_sum_codes_as_they_sum_floats(method):
     work, make = METHODS[method]
 

@@ -1,6 +1,4 @@
-"""A guarantee follows from what ran: a row has the epsilon of the noise that its method adds, or none."""
-
-import warnings
+"""A guarantee follows from what ran: a row has the epsilon of the noise that its method adds, or is refused."""
 
 import jax
 import jax.numpy as jnp
@@ -20,7 +18,6 @@ from jfed import (
     experiment,
     gossip,
     local,
-    messages,
     models,
     privacy,
     report,
@@ -101,10 +98,27 @@ def with_eager_init(method):
     return method._replace(init=lambda params: method.init(jax.tree.map(np.asarray, params)), round=once(method).round)
 
 
+def with_one_key(method):
+    return method._replace(round=lambda state, cohort, key: method.round(state, cohort, KEY))
+
+
+def closing_over_examples(method):
+    def round_fn(state, cohort, key):
+        state, metrics = method.round(state, cohort, key)
+        mean = jax.jit(lambda: jnp.mean(TRAIN["x"]))()
+        return state._replace(params=jax.tree.map(lambda w: w - mean, state.params)), metrics
+
+    return method._replace(round=round_fn)
+
+
 def reason(method, **values):
-    """Why a comparison gives a method no epsilon; "" if it gives one."""
+    """Why a comparison refuses a method; "" if it does not."""
     (cell,) = cells_of([method], **values)
-    return checks.check_program(cell, cell.clients.of_seed(0)[0])
+    try:
+        checks.check_program(cell, cell.clients.of_seed(0)[0])
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def fedavg_in(wrap):
@@ -117,6 +131,8 @@ def fedavg_in(wrap):
     cases(
         (once, ""),
         (twice, "train 2 times"),
+        (with_one_key, "does not pass its key on"),
+        (closing_over_examples, "closes over the clients' examples"),
         further=[
             (scanned, "3 times"),
             (averaged, "4 times"),
@@ -135,7 +151,7 @@ def test_a_clock_that_reads_the_bytes_of_a_round_first_does_not_count_as_a_secon
     assert not reason(fedavg_in(once), privacy="central:4,bands=1", fleet="phones", deadline=100.0)
 
 
-def test_peers_that_train_twice_have_no_epsilon():
+def test_peers_that_train_twice_are_refused():
     def peers(work, topology):
         return twice(gossip.dpsgd(work, topology=topology))
 
@@ -180,12 +196,36 @@ def test_further_noise_of_its_own_keeps_the_epsilon():
 
 
 @pytest.mark.parametrize("lists", cases({}, further=[{"grid": {"learning_rate": [0.1, 0.2]}}]))
-def test_such_a_row_trains_without_an_epsilon_and_says_why(lists, tmp_path):
+def test_such_a_row_is_refused_before_any_other_trains(lists, tmp_path):
     methods = {"plain": fedavg_in(once), "twice": fedavg_in(twice)}
-    with pytest.warns(messages.NoPrivacyGuarantee, match="twice: its round lets the clients train 2 times"):
-        result = compared(methods, tmp_path, privacy="central:4,bands=1,sampling=false", rounds=2, **lists)
-    assert 3.9 < result["plain"]["epsilon"][0, -1] < 4.01
-    assert "epsilon" not in result["twice"] and "no epsilon holds" in str(result.warnings)
+    with pytest.raises(ValueError, match="twice cannot have this guarantee: its round lets the clients train 2 times"):
+        compared(methods, tmp_path, privacy="central:4,bands=1,sampling=false", rounds=2, **lists)
+    assert not list(tmp_path.rglob("metrics.jsonl"))
+
+
+def test_a_method_that_gets_the_examples_as_an_argument_is_refused():
+    assert "argument `train`" in reason(
+        lambda work, train, **options: algorithms.fedavg(work, **options), **BUDGETS["local"]
+    )
+
+
+def test_a_round_that_runs_the_clients_itself_is_refused():
+    def own(work):
+        def round_fn(params, cohort, key):
+            shared = core.Shared(params, cohort.examples, key, jnp.int32(0))
+            clients.lanes(1)(work, shared, cohort._replace(examples=()))
+            return params, {}
+
+        return core.Algorithm(lambda params: params, round_fn, lambda params: params)
+
+    assert "cannot count how often they train" in reason(own, **BUDGETS["example"])
+
+
+def test_clients_that_share_rows_are_refused_under_example_level_dp():
+    overlapping = core.Population(TRAIN, jnp.array([0, 100, 60]), jnp.array([80, 80, 40]))
+    with pytest.raises(ValueError, match="some clients have the same rows"):
+        cells_of(["fedavg"], train=overlapping, num_clients=..., privacy="example:4")
+    cells_of(["fedavg"], train=overlapping._replace(size=jnp.array([60, 80, 40])), num_clients=..., privacy="example:4")
 
 
 def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once_and_reads_no_examples():
@@ -203,9 +243,9 @@ def test_dp_fedavg_keeps_its_guarantee_only_in_a_wrapper_that_calls_it_once_and_
     assert "reads the clients' data without the DP noise" in reason(wrapping(centred))
 
 
-def test_the_sampler_of_a_method_yields_to_that_of_a_budget_with_a_warning():
+def test_a_method_with_its_own_sampler_is_refused_under_a_budget():
     usual = {"sampler": lambda work: sampling.with_replacement(3, steps=work.steps)}
-    with pytest.warns(messages.DoubtfulComparison, match="its own sampler is not used"):
+    with pytest.raises(ValueError, match="has a client sampler of its own"):
         cells_of([declare.method("Drawing", usual=usual)(fedavg_in(once))], privacy="local:4")
 
 
@@ -215,13 +255,13 @@ def test_a_recorded_run_has_an_epsilon_only_if_its_noise_is_added_once_a_round(w
     summed_as = privacy.gaussian(clip=1.0, noise=4.0, clients=3)
     method = wrap(algorithms.fedavg(work, summed_as=summed_as, client_map=clients.lanes(1)))
     sampler, population = sampling.poisson(0.5, capacity=6, steps=work.steps), data.population(TRAIN, [40] * 6)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        ((row, _),) = experiment.record(
-            report.open_run(tmp_path, {}), method, sampler, population, MODEL.init(KEY), KEY, rounds=1
-        )
-    has_warned = any("train 2 times" in str(one.message) for one in caught)
-    assert ("epsilon" in row) == (wrap in (once, with_eager_init)) != has_warned
+    rows = experiment.record(report.open_run(tmp_path, {}), method, sampler, population, MODEL.init(KEY), KEY, rounds=1)
+    if wrap in (once, with_eager_init):
+        assert "epsilon" in list(rows)[0][0]
+        return
+    with pytest.raises(ValueError, match="train 2 times"):
+        list(rows)
+    assert not report.rows(tmp_path)
 
 
 def in_python(work, **options):
@@ -252,15 +292,11 @@ def test_a_wrapper_inherits_a_secure_sum_only_for_rounds_that_use_it():
         return secure._replace(round=round_fn)
 
     assert not reason(fedavg_in(twice), secure_sum=2)
-    with pytest.raises(ValueError, match="also trains clients whose updates bypass the secure sum"):
-        reason(beside, secure_sum=2)
-    with pytest.raises(
-        ValueError, match=r"does not declare whether it uses the secure sum. Make the method by algorithms.wrapped"
-    ):
-        reason(fedavg_in(by_hand), secure_sum=2)
+    assert "also trains clients whose updates bypass the secure sum" in reason(beside, secure_sum=2)
+    assert "does not declare whether it uses the secure sum" in reason(fedavg_in(by_hand), secure_sum=2)
 
 
-def test_a_deployed_method_keeps_its_secret_sample_in_a_wrapper_or_warns():
+def test_a_deployed_method_keeps_its_secret_sample_in_a_wrapper_or_is_refused():
     population, params = data.population(np.ones((16, 2), np.float32), [2] * 8), jnp.zeros(2)
     work = local.sgd(lambda w, x, key: (x @ w - 1) ** 2, optax.sgd(0.1), batch_size=2)
 
@@ -277,5 +313,5 @@ def test_a_deployed_method_keeps_its_secret_sample_in_a_wrapper_or_warns():
 
     wrapped = once(private)
     assert not np.array_equal(cohorts(wrapped), cohorts(wrapped))
-    with pytest.raises(messages.NoPrivacyGuarantee, match="The run's key reveals who is sampled"):
+    with pytest.raises(ValueError, match="the run's key would reveal who is sampled"):
         cohorts(core.Algorithm(*once(private)))

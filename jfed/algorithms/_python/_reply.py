@@ -5,8 +5,6 @@ from typing import Any
 
 import numpy as np
 
-from jfed import messages
-from jfed._training import _exchanges
 from jfed.algorithms._python import _on_device
 
 
@@ -50,12 +48,11 @@ class Reply:
         return self._metrics or {}
 
     def _check_covered(self, name: str) -> None:
-        what = f"reply.{name}: the noise of differential privacy does not cover this value"
-        if self._has_noise and _exchanges.LIMITS.get() is not None:
-            raise ValueError(f"{what}. Read only reply.message in the round, or give the method privacy=none.")
         if self._has_noise:
-            what += ", so no epsilon holds if the round uses it"
-            messages.warn(messages.NoPrivacyGuarantee, what, "Read only reply.message in the round")
+            raise ValueError(
+                f"reply.{name}: the noise of differential privacy does not cover this value. Read only reply.message "
+                "in the round, or train without the noise (in compare, with privacy=none)."
+            )
 
     def __getattribute__(self, name: str) -> Any:
         # A message comes to the host when it is read, also with all attributes, as for a copy or a stored state.

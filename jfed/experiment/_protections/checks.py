@@ -1,14 +1,11 @@
-"""Refuses a method or an option that would void the guarantee of a cell, or bypass its secure sum.
-
-A method that has noise, but not that of its budget or not once a round, trains without an epsilon.
-"""
+"""Refuses a method or an option that would void the guarantee of a cell, or bypass its secure sum."""
 
 import contextlib
 import dataclasses
-import warnings
 from collections.abc import Iterator
 
 import jax
+import numpy as np
 
 from jfed import clients, messages
 from jfed._training import _declaration, _influence
@@ -58,13 +55,10 @@ def check_options(cell: Cell) -> None:
         _check_options(cell)
 
 
-def check_program(cell: Cell, population: Population) -> str:
-    """Traces a cell with one value of each hyperparameter; any doubt about its guarantee is an error.
-
-    Returns why its noise gives it no epsilon, and after a full stop the fix; "" if it has one, or has no noise.
-    """
+def check_program(cell: Cell, population: Population) -> None:
+    """Traces a cell with one value of each hyperparameter, and refuses it if its noise or secure sum would not hold."""
     with _with_advice(cell):
-        return _check_program(cell, population)
+        _check_program(cell, population)
 
 
 @contextlib.contextmanager
@@ -90,9 +84,10 @@ def _passes(cell: Cell, kind: str) -> bool:
     other = dataclasses.replace(cell.first(), private=dataclasses.replace(cell.private, budget=budget))
     try:
         _check_options(other)
-        return not _check_program(other, other.clients.of_seed(0)[0])
+        _check_program(other, other.clients.of_seed(0)[0])
     except ValueError:
         return False
+    return True
 
 
 def _check_options(cell: Cell) -> None:
@@ -184,6 +179,8 @@ def _check_options(cell: Cell) -> None:
         raise _Refused("example-level DP needs fixed examples, but the clients' examples change from stage to stage.")
     if budget.kind == "example" and cell.clients.are_streams:
         raise _Refused("example-level DP needs fixed examples, but the clients get new examples in each round.")
+    if budget.kind == "example" and _share_rows(cell.clients.of_seed(0)[0]):
+        raise _Refused("example-level DP needs each example at one client, but some clients have the same rows.")
     if needs == "summed_as" and _is_in_python(cell):
         raise _Refused(
             "the DP noise is added to the sum of the clients' messages, but the method's round in Python sees each "
@@ -196,6 +193,12 @@ def _check_options(cell: Cell) -> None:
         )
 
 
+def _share_rows(population: Population) -> bool:
+    start, size = np.asarray(population.start), np.asarray(population.size)
+    in_order = np.flatnonzero(size)[np.argsort(start[size > 0])]
+    return bool(np.any((start + size)[in_order[:-1]] > start[in_order[1:]]))
+
+
 def _is_in_python(cell: Cell) -> bool:
     """Whether the round of a method of the user's is Python, and sees each message."""
     if _by_name.is_of_jfed(cell.method) or "summed_as" in _by_name.required(cell.method):
@@ -205,66 +208,64 @@ def _is_in_python(cell: Cell) -> bool:
     return declaration.in_python and not any(message.summed for message in declaration.messages)
 
 
-def _check_program(cell: Cell, population: Population) -> str:
+def _check_program(cell: Cell, population: Population) -> None:
     if cell.private is None:
-        return _check_without_budget(cell, population)
+        _check_without_budget(cell, population)
+        return
     try:
-        with warnings.catch_warnings(), messages.collected() as doubts:
-            warnings.simplefilter("ignore")  # the trace that trains gives the others
-            return _checked_guarantee(cell, population, doubts)
+        with messages.unheard():  # the trace that trains gives the warnings
+            _check_guarantee(cell, population)
     except _Refused:
         raise
     except ValueError as error:
         _traced(dataclasses.replace(cell, private=None), population)  # raises an error that no budget has caused
-        raise _Refused(_first_doubt(doubts) or str(error)) from None
+        raise _Refused(str(error)) from None
 
 
-def _checked_guarantee(cell: Cell, population: Population, doubts: list[messages.Doubt]) -> str:
-    """The result of `check_program` for a cell with a budget; `doubts` gets those that arise."""
+def _check_guarantee(cell: Cell, population: Population) -> None:
+    """`check_program` for a cell with a budget."""
     assert cell.private is not None
     parts = _on_one_lane(cell).made()
     declaration, params = _declaration.of(parts.algorithm), jax.eval_shape(cell.model.init, jax.random.key(0))
-
-    def refuse(reason: str) -> None:
-        if text := _first_doubt(doubts) or reason:
-            raise _Refused(text)
-
+    own_functions = list(filter(_by_name.is_users, (cell.method, cell.work)))
+    if reads := set().union(*map(_by_name.takes, own_functions)) & {"train", "validation"}:
+        raise _Refused(f"it reads the clients' examples without noise, through the argument `{min(reads)}`.")
     if declaration.in_python:
-        reads = _by_name.takes(cell.method) & {"train", "validation"}
-        refuse(
-            f"its server reads the clients' examples without noise, through the argument `{min(reads)}`."
-            if reads
-            else ""
-        )
-        return ""
+        return
     further = [one for one in declaration.messages if _influence.bypasses_uplink(one) and one.is_sent(params)]
     if further and cell.private.budget.kind != "example":
-        refuse(f"its clients also send {further[0].name}, which no noise covers.")
+        raise _Refused(f"its clients also send {further[0].name}, which no noise covers.")
     has_global_model = cell.declared.global_model or parts.algorithm.personal is None
     published = parts.global_model if has_global_model else lambda state, population: ()
     traced = flows.traced(parts.algorithm, parts.sampler, population, params, published)
     hides_sizes = getattr(parts.sampler, "capacity", None) is not None
-    reveals = traced.reveal_examples(hides_sizes=hides_sizes, noise=_declaration.noise_of(declaration.guarantee))
-    has_no_noise = reveals and traced.reveal_examples(hides_sizes=hides_sizes)
     option = {"local": "uplink", "example": "work"}.get(cell.private.budget.kind, "summed_as")
-    refuse(f"{flows.LEAK}. A method of your own must pass on the `{option}` that it gets." if has_no_noise else "")
-    if reveals:
-        return (
-            "the method adds its own noise instead of the noise that is calibrated for the privacy budget. Make the "
-            f"method pass on the `{option}` that it gets, or give it privacy=none"
-        )
+    if traced.reveal_examples(hides_sizes=hides_sizes, noise=_declaration.noise_of(declaration.guarantee)):
+        has_no_noise = traced.reveal_examples(hides_sizes=hides_sizes)
+        cause = flows.LEAK if has_no_noise else "it adds its own noise instead of that which is calibrated for it"
+        raise _Refused(f"{cause}. A method of your own must pass on the `{option}` that it gets.")
+    if own_functions and flows.holds_examples(traced, population):
+        raise _Refused("one of its functions closes over the clients' examples, and reads them without noise.")
     if declaration.round_by == "jfed":
-        return ""
+        return
     if protection_of(declaration.parts.summed_as).fewest:
         _check_secure_sums(cell, traced)
-    return flows.repetition(traced)
+    if fault := flows.fault_of_trainings(traced):
+        raise _Refused(f"{fault}.")
+    if declaration.round_by == "unknown" and not _influence.counts(traced.program).trainings:
+        raise _Refused(
+            "its round runs the clients itself, so jfed cannot count how often they train. Write it with "
+            "algorithms.build or algorithms.in_python."
+        )
 
 
-def _check_without_budget(cell: Cell, population: Population) -> str:
-    """The result of `check_program` for a cell whose noise, if it has any, is the method's own."""
+def _check_without_budget(cell: Cell, population: Population) -> None:
+    """`check_program` for a cell whose noise, if it has any, is the method's own."""
+    exposed = cell.workload.exposes or cell.workload.exposes_clients
+    may_have_noise = cell.values.get("summed_as") is not None or _by_name.rests_on(cell.declared, dp_fedavg)
     asks_for_secure_sum = "secure_sum" in cell.system.values
-    if _by_name.is_as_it_comes(cell.method) and not asks_for_secure_sum:
-        return ""
+    if _by_name.is_as_it_comes(cell.method) and not (asks_for_secure_sum or may_have_noise):
+        return
     declaration = _declaration.of(cell.made().algorithm)
     is_secure = bool(protection_of(declaration.parts.summed_as).fewest)
     if asks_for_secure_sum and declaration.in_python and declaration.round_by == "wrapper":
@@ -285,12 +286,15 @@ def _check_without_budget(cell: Cell, population: Population) -> str:
             "`summed_as` on to the algorithm that the method builds, or keep the method and give it secure_sum=none."
         )
     has_noise = _influence.has_noise(declaration)
+    if has_noise and exposed:
+        raise ValueError(f"compare: no epsilon would hold for {cell.label}, since {exposed}")
     traced = _traced(cell, population) if declaration.round_by == "wrapper" and (is_secure or has_noise) else None
     if traced is None:
-        return ""
+        return
     if is_secure:
         _check_secure_sums(cell, traced)
-    return flows.doubt_of_wrapper(traced, declaration) if has_noise else ""
+    if has_noise and (fault := flows.fault_of_wrapper(traced, declaration)):
+        raise ValueError(f"compare: no epsilon would hold for {cell.label}, since {fault}.")
 
 
 def _check_secure_sums(cell: Cell, traced: flows.Flows) -> None:
@@ -315,7 +319,3 @@ def _traced(cell: Cell, population: Population) -> flows.Flows | None:
 def _on_one_lane(cell: Cell) -> Cell:
     """All client maps compute the same, and this one is traced quickly."""
     return cell.with_values({"client_map": clients.lanes(1)}) if "client_map" in _by_name.takes(cell.method) else cell
-
-
-def _first_doubt(doubts: list[messages.Doubt]) -> str:
-    return next((doubt.text for doubt in doubts if doubt.category == messages.NoPrivacyGuarantee.__name__), "")

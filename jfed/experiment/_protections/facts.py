@@ -3,13 +3,17 @@
 import inspect
 from typing import Any
 
-from jfed import _origins, messages
+from jfed import _origins
 from jfed._training import _declaration, _optimizer
 from jfed._training._influence import OwnNoise, has_noise
 from jfed._training._summands import protection_of
 from jfed.core import Tree
 from jfed.experiment._workloads.workload import Facts, Made
 from jfed.experiment.cell import Cell
+from jfed.privacy.budgets import default_delta
+
+SEEDED = "seeded"
+"""The fact that only a cell has whose noise anyone can repeat."""
 
 _UNITS = {
     "central": "central user-level",
@@ -22,31 +26,37 @@ _UNITS = {
 def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
     """The facts of a cell with one value of each hyperparameter, from what it runs and the shapes of its state."""
     declaration = _declaration.of(parts.algorithm)
-    is_void = declaration.guarantee == _declaration.VOID
-    if is_void:
-        what, _, fix = (cell.voided or cell.workload.exposes or cell.workload.exposes_clients).partition(". ")
-        messages.warn(messages.NoPrivacyGuarantee, f"{cell.label}: {what}. As a result, no epsilon holds", fix)
-    own = _devices(cell, declaration) | ({} if cell.private is None or is_void else _budget(cell, declaration))
+    own = _devices(cell, declaration) | ({} if cell.private is None else _budget(cell, declaration))
     if fewest := protection_of(declaration.parts.summed_as).fewest:
         own["secure_sum"] = f"{fewest:,} updates"
     if cell.has_given_cohorts:
         own["sampler"] = "a given list of cohorts"
     elif "sampler" in cell.given:
         own["sampler"] = _call(parts.sampler if _origins.of(parts.sampler) else cell.sampler)
-    if cell.private is None and declaration.guarantee is not None and not is_void:
+    if cell.private is None and declaration.guarantee is not None:
         own |= {"budget": f"{declaration.guarantee.epsilon:g}", "unit": f"{_UNITS['central']} DP"}
-    if declaration.guarantee is None or is_void:
+    if declaration.guarantee is None:
         summed_as, work = declaration.parts.summed_as, declaration.parts.work
         if summed_as is not None and "secure_sum" not in cell.system.values:
             own["summed_as"] = _call(summed_as)
         noises = {"DP-SGD": work is not None and work.by_example, "local DP": bool(_optimizer.nodes(state, OwnNoise))}
         own["noise"] = " and ".join(name for name, is_added in noises.items() if is_added)
-        if has_noise(declaration) and getattr(parts.sampler, "rate", None) and not is_void:
-            own["delta"] = f"{cell.clients.number**-1.1:.2g}"
+        if has_noise(declaration) and getattr(parts.sampler, "rate", None):
+            own["delta"] = f"{default_delta(cell.clients.number):.2g}"
+    own[SEEDED] = "anyone who knows the seed" * _has_seeded_noise(cell, declaration, state)
     return own | {
         "audit": f"{cell.probes['audit']:,} canaries" if "audit" in cell.probes else "",
         "inverted": "the initial model" * ("invert" in cell.probes),
     }
+
+
+def _has_seeded_noise(cell: Cell, declaration: _declaration.Declaration, state: Tree) -> bool:
+    """Whether a cell adds noise for DP that comes neither from a secret key nor from the secrets of real machines."""
+    is_deployed = cell.workload.sites is not None or getattr(declaration.nodes, "secret", None) is not None
+    work = declaration.parts.work
+    at_clients = (work is not None and work.by_example) or bool(_optimizer.nodes(state, OwnNoise))
+    is_noisy = cell.private is not None or has_noise(declaration) or at_clients
+    return is_noisy and not is_deployed and "secret" not in cell.probes
 
 
 def _devices(cell: Cell, declaration: _declaration.Declaration) -> Facts:
@@ -74,7 +84,6 @@ def _budget(cell: Cell, declaration: _declaration.Declaration) -> Facts:
         clip = "adaptive clipping (its first round only measures norms)"
     uncovered = ["test and validation data", "losses, counts and other files beside the model"]
     uncovered += ["the names of columns and the set of classes, which count as public"]
-    uncovered += ["anyone who knows the seed"] * ("secret" not in cell.probes and cell.workload.sites is None)
     uncovered += ["the scores that sites report"] * (cell.workload.sites is not None)
     uncovered += ["the scores on arriving examples"] * cell.clients.are_streams
     uncovered += ["what the server sees"] * (budget.kind == "central")

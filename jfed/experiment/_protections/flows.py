@@ -1,18 +1,19 @@
 """Follows the clients' examples through the traced rounds of a method, to whatever leaves the clients.
 
 A value counts as private once a mechanism has labelled it. The state of each client may depend on its examples, but
-nothing else may. This does not see data that a function closes over, or that pass between clients within a round; a
-method's declared messages cover the latter. It counts the rounds of `federated` and of peers that a wrapper calls, and
-not the calls of a client map in a round of one's own.
+nothing else may. This does not see what was computed from the examples before the round, or what passes between clients
+within it; a method's declared messages cover the latter. It counts the rounds of `federated` and of peers that a
+wrapper calls, and not the calls of a client map in a round of one's own.
 """
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import ClosedJaxpr
 
 from jfed._programs import _dependence
@@ -20,10 +21,14 @@ from jfed._training import _influence, _optimizer
 from jfed._training._declaration import Declaration
 from jfed.algorithms._round.round import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
+from jfed.experiment._workloads.clients import checksums
 from jfed.experiment._workloads.online import Tally
 from jfed.run.rounds import sampled_round
 
 LEAK = "its model or its server reads the clients' data without the DP noise"
+
+_KEY = 3  # its place among the inputs of a round
+_FEWEST_ROWS = 8  # distinct ones of a constant, so that zeros or a small one-hot matrix are not taken for examples
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,23 +106,42 @@ def traced(
     return Flows(program, tuple(len(jax.tree.leaves(part)) for part in inputs), len(jax.tree.leaves(at_server)))
 
 
-def repetition(flows: Flows) -> str:
-    """Says why no epsilon holds if the clients train more than once in a round, and after a full stop the fix."""
+def fault_of_trainings(flows: Flows) -> str:
+    """Says why no epsilon holds unless clients train once a round with its key, and after a full stop the fix."""
     trainings = _influence.counts(flows.program).trainings
-    if trainings <= 1:
-        return ""
-    how_often = "in a loop" if trainings == math.inf else f"{trainings:g} times"
-    return (
-        f"its round lets the clients train {how_often}, but the privacy accounting covers only one training in each "
-        "round. Call the inner method's round only once, and raise `rounds` instead"
-    )
+    if trainings > 1:
+        how_often = "in a loop" if trainings == math.inf else f"{trainings:g} times"
+        return (
+            f"its round lets the clients train {how_often}, but the privacy accounting covers only one training in "
+            "each round. Call the inner method's round only once, and raise `rounds` instead"
+        )
+    is_key = [place == _KEY for place, count in enumerate(flows.inputs) for _ in range(count)]
+    if _influence.ignores_key(flows.program, is_key):
+        return (
+            "its round does not pass its key on, so the noise is neither new in each round nor secret. Give the inner "
+            "method's round the key that yours gets, or one that you derive from it"
+        )
+    return ""
 
 
-def doubt_of_wrapper(flows: Flows, declaration: Declaration) -> str:
-    """Like `repetition`, for a method whose noise is its own; a guarantee that it inherits must also cover its data."""
+def fault_of_wrapper(flows: Flows, declaration: Declaration) -> str:
+    """The same for a method whose noise is its own; a guarantee that it inherits must also cover its data."""
     if declaration.guarantee is not None and flows.reveal_examples(hides_sizes=False):
         return f"{LEAK}. Make the wrapper's round use only the results of the inner method's round"
-    return repetition(flows)
+    return fault_of_trainings(flows)
+
+
+def holds_examples(flows: Flows, population: Population) -> bool:
+    """Whether a constant of a round consists mostly of the clients' inputs, as when a function closes over them."""
+    inputs = population.examples.get("x") if isinstance(population.examples, Mapping) else None
+    if not isinstance(inputs, np.ndarray | jax.Array):
+        return False
+    constants = _dependence.constants(flows.program)
+    for array in (x for x in constants if np.ndim(x) == inputs.ndim and np.shape(x)[1:] == inputs.shape[1:]):
+        rows = np.unique(checksums(np.asarray(array, inputs.dtype)))
+        if len(rows) >= _FEWEST_ROWS and np.isin(rows, checksums(np.asarray(inputs))).mean() > 0.5:
+            return True
+    return False
 
 
 def _without_clients(node: Any) -> Any:

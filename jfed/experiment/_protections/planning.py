@@ -52,11 +52,10 @@ def protected(cell: Cell, options: Values, once: Callable) -> Cell:
         sampler = cell.sampler if "sampler" in cell.given else _recipe.uniform
         has_own_sampler = "sampler" in cell.declared.usual and not _by_name.rests_on(cell.declared, dp_fedavg)
         if has_own_sampler and sampler is not cell.sampler:
-            what = (
-                f"compare: under DP, {cell.label} must use the client sampler for which the noise is calibrated, so "
-                "its own sampler is not used"
+            raise ValueError(
+                f"compare(privacy={str(budget)!r}): {cell.label} has a client sampler of its own, but the noise is "
+                "calibrated for another. Give the method privacy=none, or declare it without a usual `sampler`."
             )
-            messages.warn(messages.DoubtfulComparison, what, "To keep the method's sampler, give it privacy=none")
         cell = dataclasses.replace(cell, private=private, sampler=sampler)
     is_sampled = cell.values.get("cohort") not in (None, cell.clients.number) and "sampler" not in cell.given
     is_sampled &= "cohort" in _by_name.takes(cell.sampler)

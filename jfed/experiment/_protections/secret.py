@@ -2,9 +2,13 @@
 
 The operating system draws one for each run, so no noise serves twice. Until the run has finished, it lies beside
 the checkpoints, which hold it too, in a folder that only its owner can read.
+
+A run whose noise comes from its seed is an experiment. Whoever repeats it with other guesses for an example sees which
+one gives the same model, so it keeps none.
 """
 
 import contextlib
+import dataclasses
 import json
 
 import jax
@@ -14,8 +18,25 @@ from jfed import checkpoint, report
 from jfed._distributed import _processes
 from jfed._storage import _files
 from jfed._training import _secrets
+from jfed.experiment.cell import Cell
 
 FILE = ".secret.json"
+
+
+def for_kept_model(cell: Cell, keep_models: bool | None, *, was_secret: bool) -> Cell:
+    """Gives a cell with seeded noise a secret key instead, if it is to keep its model or its stored runs have one."""
+    if "secret" in cell.protections:  # it is False
+        if keep_models:
+            raise ValueError(
+                f"compare(secret=False, keep_models=True): the noise of {cell.label} would come from its seed, so its "
+                "model would not be private. Leave out `secret` for a private model, or `keep_models` for a repeatable "
+                "experiment."
+            )
+        return cell
+    keeps = cell.workload.keeps_weights if keep_models is None else keep_models
+    if cell.grid or not (keeps or was_secret):
+        return cell
+    return dataclasses.replace(cell, probes={**cell.probes, "secret": True})
 
 
 def key_of(run: report.Run) -> jax.Array:

@@ -22,8 +22,6 @@ def restate_epsilons(folder: Path, cell: Cell) -> None:
     """Gives all stored rows of a cell the epsilon that a new run records; `cell` has its tuned values."""
     if cell.method is not _dp_fedavg.dp_fedavg:
         return
-    if cell.workload.exposes or cell.workload.exposes_clients:  # no epsilon holds, and the caption has no delta
-        return
     epsilon_after = functools.cache(_by_name.call(_dp_fedavg.accountant, cell.by_name()))
     has_changed = False
     for run in report.seed_folders(folder):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import jax
 
 from jfed import aggregate, algorithms, availability, messages, privacy, sampling
-from jfed._training import _declaration, _exchanges, _influence
+from jfed._training import _declaration, _exchanges
 from jfed.algorithms._work import equally_weighted
 from jfed.core import Algorithm, Cohort, Sampler, Tree
 from jfed.experiment import _by_name
@@ -109,15 +109,14 @@ def _with_secure_sum(cell: "Cell", values: Values) -> Changes:
 def _with_privacy(cell: "Cell", values: Values) -> Changes:
     """Gives the method the parts that are calibrated for the cell's budget, and declares its guarantee."""
     if cell.private is None:
-        is_void = cell.workload.exposes or cell.workload.exposes_clients or cell.voided
-        return Changes(algorithm=_with_void_guarantee) if is_void else Changes()
+        return Changes()
     mechanism = cell.mechanism(values)
     arguments = private.arguments(mechanism, values)
 
     def guaranteed(algorithm: Algorithm, _: Values) -> Algorithm:
         assert cell.private is not None
         limited = _limited(algorithm, cell.private.exchanges, _declaration.noise_of(mechanism.guarantee))
-        return _declaration.with_guarantee(limited, _declaration.VOID if cell.voided else mechanism.guarantee)
+        return _declaration.with_guarantee(limited, mechanism.guarantee)
 
     return Changes(
         for_method=arguments,
@@ -137,12 +136,6 @@ def _limited(algorithm: Algorithm, exchanges: int, noise: str | None) -> Algorit
             return algorithm.round(state, cohort, key)
 
     return _declaration.wrapped(algorithm, round=round_fn)
-
-
-def _with_void_guarantee(algorithm: Algorithm, values: Values) -> Algorithm:
-    """A method's own noise guarantees nothing if the model has taken something from the data without noise."""
-    has_noise = _influence.has_noise(_declaration.of(algorithm))
-    return _declaration.with_guarantee(algorithm, _declaration.VOID) if has_noise else algorithm
 
 
 def _private_sampler(sampler: Sampler, mechanism: privacy.Mechanism, *, invites: bool) -> Sampler:

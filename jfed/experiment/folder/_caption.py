@@ -61,6 +61,7 @@ _SENTENCES = (  # a part in brackets is left out if no cell has its fact, and so
     "[Mechanism: {mechanism}.]",
     "[The guarantee does not cover {uncovered}.]",
     "[Clients add the noise of {noise}.][ The column epsilon is for δ = {delta}.]",
+    "[The noise is that of an experiment, and hides nothing from {seeded}.]",
     "[The lower bound on ε holds with 95 % confidence, from {audit}.]",
     "[The server inverts one update of {inverted}.]",
     "[Attack: {attack}][, by {attackers}][, after round {attack_start}][, until round {attack_end}].",
@@ -85,13 +86,13 @@ _RANKS = {  # of facts, for `report/_captions`; all others are OF_TRAINING
         _captions.OF_SETTING: "protocol data graph model problem online rounds partition uplink downlink compressor "
         "attack aggregator",
         _captions.DETAIL: "note words tokens weights standardised precision remat attack_values bulyan tested test "
-        "mechanism uncovered definitions costs validation tuned validated every",
+        "mechanism uncovered seeded definitions costs validation tuned validated every",
     }.items()
     for name in names_of_facts.split()
 }
 _LISTS = ("tuned", "grid", "hyperparameters")  # facts that are several, each with its own methods
 _OF_THREATS = ("attackers", "attack_start", "attack_end", "attack_values", "byzantine", "bulyan", "root")
-_WHERE_THEY_APPLY = ("validation", "chosen", "note", "definitions", "costs", "uncovered", *_OF_THREATS)
+_WHERE_THEY_APPLY = ("validation", "chosen", "note", "definitions", "costs", "uncovered", "seeded", *_OF_THREATS)
 _IN_CLAUSES = (
     "parties",
     "data",

@@ -31,7 +31,7 @@ from jfed.report._folder import _flat
 
 _OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.", "scenario.")
 
-_OFF_BY_DEFAULT = ("uplink", "downlink", "privacy", "secure_sum", "aggregator", "attack")
+_OFF_BY_DEFAULT = ("uplink", "downlink", "privacy", "secure_sum", "aggregator", "attack", "secret")
 
 ANEW = "give --retrain-changed or retrain_changed=True, which sets the old runs aside"
 """How to train a method anew and lose no run."""
@@ -101,7 +101,7 @@ def switched_off(cell: Cell, first: Mapping[str, Any], second: Mapping[str, Any]
     """The options that one of two configs of a cell leaves out and the other gives as "none", which means the same."""
     has_own_default = _by_name.named_by_users(_identity.values_of(cell)) | cell.declared.usual.keys()
     has_own_default |= {name for name, one in _by_name.named(cell.method).items() if one.default is not None}
-    are_off = (name for name in _OFF_BY_DEFAULT if all(x.get(name) in (None, "none") for x in (first, second)))
+    are_off = (name for name in _OFF_BY_DEFAULT if all(x.get(name) in (None, "none", False) for x in (first, second)))
     return set() if cell.following else {*are_off} - has_own_default
 
 
@@ -164,6 +164,8 @@ def _unverified_closures(cell: Cell, stored: Description, current: Description) 
 
 def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
     """Of a packed state, earlier folders know only the packing; restoring their checkpoint then checks the shapes."""
+    if _revisions.WIDENING in new.revisions.keys() - old.revisions.keys():
+        return True
     if old.saved:
         return old.saved == new.saved
     return old.state in ("", new.state) or new.saved not in ("", new.state)

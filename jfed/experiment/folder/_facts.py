@@ -92,7 +92,7 @@ def _privacy(cell: Cell) -> str:
     if not _by_name.rests_on(cell.declared, _dp_fedavg.dp_fedavg):
         return ""
     guarantee = _declaration.of(cell.first().made().algorithm).guarantee
-    if guarantee is None or guarantee == _declaration.VOID:
+    if guarantee is None:
         return ""
     limit = ", which do not cover the choice of hyperparameters" if cell.tune or cell.grid else ""
     return f"ε = {guarantee.epsilon:g} and δ = {guarantee.delta:.2g}{limit}"

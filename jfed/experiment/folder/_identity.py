@@ -107,6 +107,8 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     read |= {"target"} if cell.stop else set()
     chosen = {name: x for name, x in values_of(cell).items() if name in cell.given or _described.is_plain(x)}
     entries = {name: described(value) for name, value in chosen.items() if name in read}
+    if "secret" in cell.probes:  # which a kept model may imply
+        entries["secret"] = True
     if cell.following is not None:
         entries["protocol"] = cell.following.protocol.name
     entries |= cell.workload.description()

@@ -16,8 +16,10 @@ from jfed.experiment import _by_name, _strategies
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
 from jfed.experiment._described import described
+from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, traffic_of_test
+from jfed.privacy.budgets import default_delta
 from jfed.statistics import is_running
 
 
@@ -99,6 +101,11 @@ def _moves_resting_moments(cell: Cell, used: Set[str]) -> bool:
     return bool(values.get("momentum") and (values.get("weight_decay") or values.get("keep_optimizer")))
 
 
+def _has_smaller_delta(cell: Cell, used: Set[str]) -> bool:
+    clients = cell.workload.clients.number
+    return cell.first().by_name().get("delta") is None and default_delta(clients) != clients**-1.1
+
+
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
     """The values of a cell that are computed from its model's head."""
     derived = {name: value for name, value in cell.values.items() if isinstance(value, declare.Derived)}
@@ -125,7 +132,14 @@ STAGES = "declare.before_test"
 INHERITED = "declare.method"
 """Marks the runs whose results follow what their method inherits; `_released/_wrappers` continues the others."""
 
+WIDENING = "privacy.secure_aggregation"
+"""Marks the runs whose secure sum has its range in the state. It has no row, since other checkpoints fit too."""
+
+OF_NOISE = "dp_fedavg"
+"""The function whose runs cannot go on after a revision, since no epsilon holds for two kinds of noise."""
+
 REVISIONS = (
+    Revision(OF_NOISE, 2, "has a default delta of at most 1e-5", _has_smaller_delta),
     Revision(
         f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin",
         2,
@@ -191,6 +205,8 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     numbers: dict[str, list[int]] = {HEAD: [2]} if of_the_head(cell) else {}
     numbers |= {STAGES: [2]} if cell.after_rounds else {}
     numbers |= {INHERITED: [2]} if cell.as_written is not None else {}
+    numbers |= {WIDENING: [2]} if WIDENING in used else {}
+    used = {*used, OF_NOISE} if _by_name.rests_on(cell.declared, dp_fedavg) else used
     for row in REVISIONS:
         names = sorted({*used, _OF_ALL} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():

@@ -1,4 +1,4 @@
-"""Warns of values in a comparison that may mean something else to the user than to `compare`."""
+"""Refuses values in a comparison that may mean something else to the user than to `compare`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,7 +9,7 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.plan import _inheriting
 
 
-def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
+def check(cell: Cell, shared: Mapping[str, Any]) -> None:
     """Checks the values of a cell; `shared` are those that are given to all methods."""
     _check_server(cell)
     _note_long_warmup(cell)
@@ -22,11 +22,10 @@ def warn(cell: Cell, shared: Mapping[str, Any]) -> None:
         )
     restarts = "learning_rate" in _by_name.takes(cell.work) and not cell.workload.keeps_optimizer
     if callable(cell.values["learning_rate"]) and restarts:
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(learning_rate): the schedule counts a client's local steps, and starts anew in every round",
-            "For a learning rate that falls over the rounds, give a number as learning_rate, and a factor such as "
-            "decay=0.998 or a function of the round as `decay`",
+        raise ValueError(
+            "compare(learning_rate): a schedule would count a client's local steps, and start anew in every round. For "
+            "a rate that falls over the rounds give a number, and as `decay` a factor such as 0.998 or a function of "
+            "the round; for one within each round, give a `work` with that schedule."
         )
 
 
@@ -46,12 +45,10 @@ def _check_server(cell: Cell) -> None:
         return
     for name in _by_name.undeclared(cell.method).at_server:
         if name in _by_name.takes(cell.method) and name in {**cell.values, **cell.tune, **cell.grid}:
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare: {cell.label} has an argument `{name}`, and jfed passes it the clients' {name}, which "
-                "replaces that argument's default",
+            raise ValueError(
+                f"compare: {cell.label} has an argument `{name}`, which may be that of its server or of its clients. "
                 f"Decorate the method with declare.method, and give it at_server=({name!r},) if the argument belongs "
-                "to the server, or at_server=() if it belongs to the clients",
+                "to the server, or at_server=() if it belongs to the clients."
             )
 
 
@@ -60,10 +57,8 @@ def _check_epsilon(cell: Cell, shared: Mapping[str, Any]) -> None:
     takes_it = shared.get("epsilon") is not None and "epsilon" in _by_name.named(cell.method)
     method = _marks.behind_partial(cell.method)
     if takes_it and _by_name.is_of_jfed(method) and method is not _dp_fedavg.dp_fedavg:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, a hyperparameter that gets "
-            "this value and gives no differential privacy",
-            f"Give epsilon only to the method that you mean, as in {method.__name__}:epsilon=0.001 or "
-            "dp_fedavg:epsilon=8",
+        raise ValueError(
+            f"compare(epsilon={shared['epsilon']}): {cell.label} has an epsilon of its own, a hyperparameter that "
+            "would get this value and gives no differential privacy. Give epsilon only to the method that you mean, as "
+            f"in {method.__name__}:epsilon=0.001 or dp_fedavg:epsilon=8."
         )

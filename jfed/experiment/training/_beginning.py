@@ -13,6 +13,7 @@ from jfed._checkpoints import steps
 from jfed._distributed import _processes
 from jfed._offload.files import remove_abandoned
 from jfed._storage import _files
+from jfed._training import _chacha20
 from jfed.core import Algorithm, Tree
 from jfed.report._cells import last_round
 from jfed.run.client_state import init, of_clients
@@ -27,12 +28,14 @@ class Beginning(NamedTuple):
       round: that of its last row, or 0.
       state: at that row, or else at `between`.
       counts: what the host counts.
+      key: of the run; a secret one is that of its checkpoint.
       between: the entries of `BETWEEN`, if its last checkpoint lies after that row.
     """
 
     round: int
     state: Tree
     counts: dict
+    key: jax.Array
     between: dict[str, Any] | None = None
 
 
@@ -68,7 +71,7 @@ def begun(
     state = init(algorithm, params, client_state=in_folder(client_state, run.folder))
     is_between = _processes.by_first("checkpoints", lambda: _has_checkpoint_between(run))
     if not is_between and checkpoint.latest(run.checkpoints) is None:
-        return Beginning(0, state, counts)
+        return Beginning(0, state, counts, key)
     like = {"state": jax.tree.map(_without_values, state), "key": key} | counts
     del state
     if is_between:
@@ -82,12 +85,14 @@ def begun(
             return begun(run, algorithm, params, key, counts, client_state, within_round)
     else:
         start, saved = checkpoint.restore(run.checkpoints, like)
+    if _chacha20.is_secret(key):  # a program that starts again has drawn another
+        key = saved["key"]
     if not np.array_equal(jax.random.key_data(saved["key"]), jax.random.key_data(key)):
         raise ValueError(
             f"record({run.folder}): its checkpoint was made with another key, so the run would continue with different "
             "random numbers. Resume with the original `key`, or choose another folder."
         )
-    return Beginning(start, saved["state"], {name: saved[name] for name in counts}, saved.get("between"))
+    return Beginning(start, saved["state"], {name: saved[name] for name in counts}, key, saved.get("between"))
 
 
 def _has_checkpoint_between(run: report.Run) -> bool:

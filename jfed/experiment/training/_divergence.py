@@ -18,7 +18,15 @@ _ARRAYS, _PARAMETERS = 32, 10**6  # of a model whose rounds are repeated unasked
 class Divergence:
     """Watches the rows of one run."""
 
-    def __init__(self, algorithm: Algorithm, sampler: Sampler, population: Population | Source, key: jax.Array):
+    def __init__(
+        self,
+        algorithm: Algorithm,
+        sampler: Sampler,
+        population: Population | Source,
+        key: jax.Array,
+        *,
+        may_diverge: bool = False,
+    ):
         self._algorithm, self._sampler, self._population, self._key = algorithm, sampler, population, key
         self._before: list[tuple[int, Tree]] = []  # two rows back, since clients show a server's NaN a round later
         self._first = ""  # the sentence on the first NaN

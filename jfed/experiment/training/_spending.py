@@ -6,14 +6,15 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from jfed import messages, privacy
+from jfed import privacy
 from jfed._storage import _files
-from jfed._training import _declaration
+from jfed._training import _declaration, _influence
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data.source import Source
 from jfed.experiment._protections import flows
 from jfed.experiment._workloads.clients import with_one_example
 from jfed.privacy._by_size import Accounts
+from jfed.privacy.budgets import default_delta
 from jfed.run.rounds import Moment
 
 _TOLERANCE = 1.01  # of the accountant, over a budget
@@ -29,27 +30,27 @@ class Spending:
     def __init__(self, algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree):
         """Begins with nothing spent; `params` is the initial model."""
         self._guarantee, self._sampler, self._size = _declaration.of(algorithm).guarantee, sampler, population.size
-        self._is_in_doubt = functools.cache(functools.partial(_is_in_doubt, algorithm, sampler, population, params))
+        self._check = functools.cache(functools.partial(_check_wrapper, algorithm, sampler, population, params))
+        if _influence.has_noise(_declaration.of(algorithm)):  # else only its metrics may show noise
+            self._check()
         of_clients = self._guarantee and self._guarantee.of_clients
         self._accounts = of_clients if isinstance(of_clients, Accounts) else None
-        self._has_warned = False
         self.saved = {} if self._accounts is None else {"releases": np.zeros(self._size.shape, np.int64)}
 
     def after(self, moment: Moment) -> dict[str, float]:
-        """Adds the rounds of a moment, and returns the column "epsilon" if the run has one."""
+        """Adds the rounds of a moment, and returns the column "epsilon" if the run has one, with "delta" if need be."""
         guarantee, sampler = self._guarantee, self._sampler
-        if guarantee == _declaration.VOID:
-            return {}
         if self._accounts is not None:
             return {"epsilon": self._of_steps(self._accounts, moment)}
         if guarantee is not None and guarantee.spent is not None:
             return {"epsilon": guarantee.spent(moment.round, np.asarray(self._size))}
         noise, clients = float(np.min(moment.metrics.get("noise", 0.0))), self._size.shape[0]
-        if not noise or getattr(sampler, "rate", None) is None or self._is_in_doubt():
+        if not noise or getattr(sampler, "rate", None) is None:
             return {}
-        delta = clients**-1.1 if guarantee is None else guarantee.delta
+        self._check()
+        delta = default_delta(clients) if guarantee is None else guarantee.delta
         spent = privacy.epsilon(noise=noise, rate=sampler, rounds=moment.round, delta=delta, clients=clients)
-        return {"epsilon": spent}
+        return {"epsilon": spent} | ({"delta": delta} if guarantee is None else {})
 
     def write(self, folder: Path, rounds: int) -> None:
         """Writes `epsilon_by_client.csv`, if clients have epsilons of their own."""
@@ -73,35 +74,26 @@ class Spending:
             releases = accounts.planned(moment.round, size)
         self.saved = {"releases": releases}
         spent = accounts.spent(moment.round, size, releases)
-        if spent > _TOLERANCE * accounts.epsilon and not self._has_warned:
-            self._has_warned = True
-            messages.warn(
-                messages.NoPrivacyGuarantee,
+        if spent > _TOLERANCE * accounts.epsilon:
+            raise ValueError(
                 "record: the method takes more DP-SGD steps than the noise was calibrated for, so by round "
-                f"{moment.round} it has exceeded the budget of epsilon={accounts.epsilon:g}, and only the larger value "
-                "in the column epsilon is valid",
-                "Set `local_steps` to the largest number of steps that a client takes, and do not let your method "
-                "raise `cohort.steps`",
+                f"{moment.round} it has exceeded the budget of epsilon={accounts.epsilon:g}, and that round is not "
+                "saved. Set `local_steps` to the largest number of steps that a client takes, and do not let your "
+                "method raise `cohort.steps`."
             )
         return spent
 
 
-def _is_in_doubt(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> bool:
-    """Warns if the metric "noise" of a user's round does not tell its privacy, as when it adds that noise twice."""
+def _check_wrapper(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> None:
+    """Refuses a user's round whose metric "noise" does not tell its privacy, as when it adds that noise twice."""
     declaration = _declaration.of(algorithm)
     if declaration.round_by == "jfed" or declaration.in_python:
-        return False
+        return
     clients = with_one_example(population) if isinstance(population, Source) else population
     try:
         traced = flows.traced(algorithm, sampler, clients, params)
     except jax.errors.JAXTypeError:  # its `init` reads the values of the model
         state = algorithm.init(params)
         traced = flows.traced(algorithm._replace(init=lambda _: state), sampler, clients, params)
-    what, _, fix = flows.doubt_of_wrapper(traced, declaration).partition(". ")
-    if what:
-        messages.warn(
-            messages.NoPrivacyGuarantee,
-            f"record(algorithm): {what}, so no epsilon holds and the run has no privacy guarantee",
-            fix,
-        )
-    return bool(what)
+    if fault := flows.fault_of_wrapper(traced, declaration):
+        raise ValueError(f"record(algorithm): no epsilon would hold, since {fault}.")

@@ -12,6 +12,8 @@ from jfed._storage import _formats
 from jfed._training import _effects
 from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _released
+from jfed.experiment._protections import secret
+from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _facts, _folder, _identity, _model, _revisions, _user_code
 from jfed.experiment.folder._identity import Description
@@ -73,7 +75,7 @@ def tasks(
     begun, doubts = {}, {}
     for place in chosen:
         with messages.collected() as doubts[place]:
-            _ambiguities.warn(cells[place], shared)
+            _ambiguities.check(cells[place], shared)
             begun[place] = _begun(cells[place], folder_of[place], same_test)
     others += [stored for _, stored in begun.values()]
     has_released = any(stored is not None and stored.format <= _released.LAST_FORMAT for stored in others)
@@ -152,7 +154,12 @@ def _task(
             _start.check(cell, config, seeds)
             if stored is not None and _revisions.has_seen_held_out(stored.fingerprint.revisions, cell):
                 _effects.caveat("an earlier version has given it examples on which it is tested or validated")
-    cell = dataclasses.replace(cell, voided=traced.voided) if traced.voided else cell
+    if traced.protections[SEEDED]:  # which only its trace shows
+        was_secret = stored is not None and stored.config.get("secret") is True
+        cell = secret.for_kept_model(cell, goal.keep_models, was_secret=was_secret)
+    if traced.protections[SEEDED] and "secret" in cell.probes:
+        config = config | {"secret": True}
+        traced = dataclasses.replace(traced, protections={**traced.protections, SEEDED: ""})
     now = Description(
         config=config,
         fingerprint=_identity.fingerprint(

@@ -166,8 +166,10 @@ class Seeds:
         if cell.workload.sites is not None:
             examples = examples._replace(trained_on=cell.workload.sites.begin(cell, seed, examples.trained_on))
         start = start_of(cell, parts, seed)
+        if "secret" in cell.probes:
+            start = start._replace(key=secret.key_of(own))
         if start.state_of is None:
-            start = _Start(*place((start.params, secret.key_of(own) if "secret" in cell.probes else start.key)))
+            start = _Start(*place((start.params, start.key)))
         bar = f"{self._title}, {_words_for(shown)}" if shown else None
         yield from _train_seed(own, cell, parts, examples, start, goal, bar, seed=seed, ahead=ahead)
 
@@ -263,6 +265,7 @@ def _train_seed(
         save_last=keeps_last,
         description=title,
         ahead=ahead,
+        may_diverge=True,
     )
     order, so_far = goal.order or max, list[dict[str, Any]]()
     keeps_weights = keeps or (cell.workload.keeps_weights and goal.keep_models is None)
@@ -279,10 +282,12 @@ def _train_seed(
             yield
     ends = {name: np.array([value], float) for name, value in row.items()}
     summary = {"diverged": bool(diverged(ends) or has_diverged(_with_final_model(parts), state))} | row
-    if parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model):
+    whose = examples_by_client(parts.evaluation.tested, cell.clients)
+    has_accuracies = parts.evaluation.by_client is not None and cell.values["metrics"] == models.metrics(cell.model)
+    if has_accuracies and not (whose == "training" and "secret" in cell.probes):
+        assert parts.evaluation.by_client is not None
         accuracies = parts.evaluation.by_client(state, test, population).get("accuracy", np.nan)
-        whose = BY_CLIENT[examples_by_client(parts.evaluation.tested, cell.clients)]
-        summary |= fairness(run, accuracies, evaluated_on=whose) if np.isfinite(accuracies).any() else {}
+        summary |= fairness(run, accuracies, evaluated_on=BY_CLIENT[whose]) if np.isfinite(accuracies).any() else {}
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:
         summary = _participation.never_counted(run, cell) | summary
     if keeps_best:

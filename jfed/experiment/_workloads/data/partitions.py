@@ -66,11 +66,10 @@ def applied(whole: Data, partition: Any) -> Data:
         owner = _index_lists.owners(where, list(lists.values()), length(examples))
         return whole._replace(train=dataclasses.replace(graph, owner=owner, clients=list(lists)))
     if repeated := int(np.sum(np.unique(rows, return_counts=True)[1] > 1)):
-        messages.warn(
-            messages.DoubtfulData,
+        raise ValueError(
             f"{where}: the partition lists {repeated:,} rows more than once, so one client may train on another's test "
-            "examples, and example-level DP understates their privacy loss",
-            "Give each row to only one client",
+            "examples, and example-level DP would not hold. Give each row to only one client, or, for clients that "
+            "overlap on purpose, give their examples as a data.population."
         )
     in_order = jax.tree.map(lambda x: np.asarray(x)[rows], examples)
     clients = data.population(in_order, [*map(len, lists.values())])
