@@ -132,8 +132,10 @@ def read_table(
       ValueError: if the file cannot be read without a guess; the message names the line and the cure.
     """
     if isinstance(like, str | os.PathLike):
-        _formats.check_file(_files.located(like), _formats.RULES)
-        like = stored_rules(_files.read_json(_files.located(like)), like)
+        file = _files.located(like)
+        is_of_model = file.name == "encoding.json"
+        _formats.check_file(file, _formats.ENCODING if is_of_model else _formats.RULES)
+        like = stored_rules(_files.read_json(file).get("rules") if is_of_model else _files.read_json(file), like)
     rules = like.rules if isinstance(like, Table) else like
     if rules is not None:
         has_other_gaps = missing is not _NOT_GIVEN and listed(missing) != listed(rules.missing)

@@ -8,6 +8,7 @@ models hold no data. Central training and FedGCN only swap the store.
 Notation: V nodes, F features; P parts with R rows in all, and Z edges, each counted in both directions.
 """
 
+import dataclasses
 import functools
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -40,7 +41,8 @@ class Store:
     """A graph without the edges between its parts. Stores are compared by identity, and each needs its own programs.
 
     Attributes:
-      graph: the whole one.
+      graph: the whole one, without labels and split, since methods hold the store of their training examples.
+      outputs: the number of classes, if the labels are classes.
       part: [V], of each node.
       hops: those of FedGCN. From 1 on, features are the normalised sums over all neighbours, and degrees count cut
         edges. With 2, a part also has a row for each neighbour of its nodes.
@@ -54,7 +56,11 @@ class Store:
           part: [V], of each node.
           hops: 0, 1 or 2.
         """
-        self.graph, self.part, self.hops = graph, np.array(part, np.int64), hops
+        has_amounts = graph.y.dtype.kind == "f"
+        unlabelled = np.full_like(graph.y, np.nan if has_amounts else -1)
+        self.graph = dataclasses.replace(graph, y=unlabelled, train=None, validation=None, test=None)
+        self.outputs = int(graph.y[graph.is_labelled].max(initial=-1)) + 1
+        self.part, self.hops = np.array(part, np.int64), hops
         self._with_hops: dict[int, Store] = {}
 
     def __repr__(self) -> str:
@@ -78,11 +84,20 @@ class Store:
     @functools.cached_property
     def uncut(self) -> "Store":
         """The store with all edges."""
-        return Store(self.graph, np.zeros_like(self.part)) if self.of_nodes else self
+        return self._like(self.graph, np.zeros_like(self.part), 0) if self.of_nodes else self
 
     def with_hops(self, hops: int) -> "Store":
         """The store after FedGCN's exchange; each is made once, so that programs are reused."""
-        return self if hops == self.hops else self._with_hops.setdefault(hops, Store(self.graph, self.part, hops))
+        return self if hops == self.hops else self._with_hops.setdefault(hops, self._like(self.graph, self.part, hops))
+
+    def with_features(self, x: np.ndarray) -> "Store":
+        """The store with other features, [V, F]."""
+        return self._like(dataclasses.replace(self.graph, x=x), self.part, self.hops)
+
+    def _like(self, graph: Graph, part: np.ndarray, hops: int) -> "Store":
+        other = Store(graph, part, hops)
+        other.outputs = self.outputs
+        return other
 
     @functools.cached_property
     def reached(self) -> np.ndarray:

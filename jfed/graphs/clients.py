@@ -58,7 +58,7 @@ def subgraphs(graph: Graph, owner: Any = None, *, num_clients: int | None = None
     def population(nodes: np.ndarray | None) -> Any:
         if nodes is None or not graph.is_labelled[nodes].any():
             return None
-        rows = _labelled(store, nodes)
+        rows = _labelled(graph, store, nodes)
         return data.by_owner(rows, owner[rows["x"].ids], num_clients=num_clients or store.parts, allow_empty=True)
 
     return Subgraphs(population(graph.train), population(graph.validation), population(graph.test), cut(graph, owner))
@@ -104,6 +104,6 @@ def _in_store(examples: Tree, change: Callable[[Store], Store]) -> Tree:
     )
 
 
-def _labelled(store: Store, nodes: np.ndarray) -> dict[str, Any]:
-    nodes = nodes[store.graph.is_labelled[nodes]]
-    return {"x": InGraph(nodes.astype(np.int32), store), "y": store.graph.y[nodes]}
+def _labelled(graph: Graph, store: Store, nodes: np.ndarray) -> dict[str, Any]:
+    nodes = nodes[graph.is_labelled[nodes]]
+    return {"x": InGraph(nodes.astype(np.int32), store), "y": graph.y[nodes]}

@@ -125,7 +125,7 @@ FAULTS = [
     Fault(
         "graphs: unlabelled nodes count",
         "jfed/graphs/clients.py",
-        "nodes[store.graph.is_labelled[nodes]]",
+        "nodes[graph.is_labelled[nodes]]",
         "nodes",
         "tests/graphs/test_cutting.py -k labelled",
     ),

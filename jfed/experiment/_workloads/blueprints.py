@@ -109,7 +109,7 @@ def blueprint(model: Any, train: Tree, test: Any, *, of_images: bool = False, re
     """
     examples, tested = examples_of(train), examples_of(test)
     if (store := store_of(examples)) is not None:
-        return _for_graph(model, store.graph, examples["y"], regression=regression)
+        return _for_graph(model, store, examples["y"], regression=regression)
     if pytorch.is_model(model) or flax.is_module(model):
         if not isinstance(examples, Mapping) or not all(hasattr(examples.get(name), "shape") for name in "xy"):
             adapter = "from_nnx or from_linen" if flax.is_module(model) else "from_torch"
@@ -168,11 +168,11 @@ def _for_numbers(plan: Blueprint, y: Any) -> Blueprint:
     return plan._replace(outputs=math.prod(y.shape[1:]), targets=target_moments(y), target_shape=y.shape[1:])
 
 
-def _for_graph(model: Any, graph: Any, y: Any, *, regression: bool) -> Blueprint:
-    plan = Blueprint()
+def _for_graph(model: Any, store: Any, y: Any, *, regression: bool) -> Blueprint:
+    plan, graph = Blueprint(), store.graph
     if isinstance(model, str):
         plan = Blueprint(model, graph.x.shape[1:], pool=None if graph.graph_of is None else "sum")
-        plan = _for_numbers(plan, y) if regression else plan._replace(outputs=int(np.nanmax(graph.y)) + 1)
+        plan = _for_numbers(plan, y) if regression else plan._replace(outputs=store.outputs)
     parts_of("compare", _named(model, plan) if plan.name else model)
     return plan
 

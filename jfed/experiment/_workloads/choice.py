@@ -5,7 +5,7 @@ import copy
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from jfed import _marks, _validate, graphs, messages
 from jfed.experiment import _by_name, _vertical, protocols
@@ -14,6 +14,7 @@ from jfed.experiment._workloads import (
     blueprints,
     convex,
     examples,
+    fitting,
     graph,
     graph_features,
     online,
@@ -24,7 +25,7 @@ from jfed.experiment._workloads import (
     words,
 )
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.clients import Clients, examples_of
 from jfed.experiment._workloads.data import (
     alignment,
     contents,
@@ -49,6 +50,9 @@ from jfed.experiment._workloads.text import task
 from jfed.experiment._workloads.text import workload as text
 from jfed.experiment._workloads.workload import Workload
 from jfed.experiment.options import OPTIMIZER, names
+
+if TYPE_CHECKING:  # the readers load on first use
+    from jfed.data.table import Rules
 
 _OF_DATA_AND_MODEL = ("train", "test", "validation", "partition", "num_clients", "model", "problem", *names("model"))
 
@@ -102,6 +106,7 @@ class Workloads:
         self._is_mixed = len({batches.is_strategy(level["method"]) for level in levels if "method" in level}) > 1
         self._is_dry, self._prior_of, self.prior = is_dry, prior_of, prior_of(None)
         self.sites = sites
+        self._rules: list[Rules] = []  # of the workloads so far that train on its table
         self._is_split = all(batches.splits_model(level["method"]) for level in levels if "method" in level)
         self._on_enough_devices = functools.partial(batches.on_enough_devices, settings, levels)
         reserve_devices(settings)
@@ -163,7 +168,7 @@ class Workloads:
         """These workloads with other data, which are yet to be read."""
         other = copy.copy(self)
         vars(other).pop("data", None)
-        other._call, other._memo, other.prior = call, Memo(), prior
+        other._call, other._memo, other.prior, other._rules = call, Memo(), prior, []
         return other
 
     def shared(self, values: Values) -> Values:
@@ -176,8 +181,10 @@ class Workloads:
         return self._memo.once(inputs, make)
 
     def files(self) -> Values:
-        """What the folder keeps about the data, by the names of its files."""
-        rules: Values = {"rules": self.data.rules} if self.data.rules else {}
+        """What the folder keeps about the data, by the names of its files; rules only if they suit all its models."""
+        first, *others = self._rules or [self.data.rules]
+        is_shared = first is not None and all(encoding.have_same_inputs(first, one) for one in others if one)
+        rules: Values = {"rules": first} if is_shared else {}
         if self.data.words:
             rules |= {"words": {"characters": self._call.get("characters")}, "vocabulary": list(self.data.words)}
         if self.data.kind == "arrays" and self.data.declared_classes:
@@ -194,7 +201,7 @@ class Workloads:
                 "known before the graph is partitioned. Give num_clients."
             )
         clients = examples.clients_of(self.with_partition(options))
-        return {label_of(name): {"hold_out": name} for name in wrapping.domains(clients, self.data)}
+        return {label_of(name): {"hold_out": name} for name in fitting.domains(clients, self.data)}
 
     def with_partition(self, values: Values) -> Values:
         """Reads any validation set, and pools the examples of a file's clients if the values ask for other clients."""
@@ -287,7 +294,7 @@ class Workloads:
 
     def _encoded(self, request: Request) -> tuple[Request, encoding.Encoding]:
         """The request with one meaning of the inputs and labels in all its examples, and that meaning."""
-        meaning = encoding.of(self.data, self._call.get("characters"))
+        meaning = encoding.of(request.data, self._call.get("characters"))
         if self._is_convex or self.data.text is not None:
             return request, meaning
         if labels.leaf(request.options["train"]) is not labels.leaf(self.data.train):  # of a setting or a method
@@ -300,8 +307,21 @@ class Workloads:
         classes = list(request.data.classes or meaning.classes)
         return request, meaning._replace(classes=classes, rules=rules and rules._replace(classes=classes))
 
+    def _fitted(self, request: Request) -> Request:
+        """The request whose table has the encoding of its training rows, unless other data have decided that."""
+        source = request.data
+        if source.rules is None or labels.leaf(request.options["train"]) is not labels.leaf(source.train):
+            return request
+        is_decided = source.public is not None or source.timeline is not None or self.prior.kept.rules is not None
+        if not (is_decided or self._is_convex or source.sites is not None):
+            request = fitting.with_rules_of_training(request, _clients_of)
+        assert request.data.rules is not None
+        self._rules.append(request.data.rules)
+        return request
+
     def _new(self, request: Request) -> Workload:
-        request, meaning = self._encoded(request)
+        has_test_sites = self.data.has_test_sites and request.options["test"] is self.data.test
+        request, meaning = self._encoded(self._fitted(request))
         whole = request.options["train"]
         request, at_server = server_data.held_out(request)
         if isinstance(request.options["train"], Workload):
@@ -330,7 +350,6 @@ class Workloads:
             fields: Values = {"exposes": server_data.EXPOSES, "reads": workload.reads | {"server_data"}}
             workload = dataclasses.replace(workload, at_server=at_server, with_server_data=whole, **fields)
         if not isinstance(request.options["train"], Workload):
-            has_test_sites = self.data.has_test_sites and request.options["test"] is self.data.test
             workload = dataclasses.replace(workload, encoding=meaning, has_test_sites=has_test_sites)
         if request.data.timeline is not None:
             return online.workload(workload, request)
@@ -348,6 +367,12 @@ class Workloads:
         if not workload.clients.have_tests and (request.usual | dict(workload.options)).get("evaluate") is None:
             raise ValueError(wrapping.NO_TEST)
         return workload
+
+
+def _clients_of(request: Request) -> Clients:
+    """Those of a workload of examples; devices share one client's."""
+    is_one = request.values.get("devices") is not None and isinstance(request.options["train"], Mapping)
+    return examples.clients_of(request.options | ({"num_clients": 1} if is_one else {}))
 
 
 def needs_one_test_set(values: Mapping[str, Any]) -> bool:

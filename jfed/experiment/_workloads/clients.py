@@ -36,6 +36,7 @@ class Clients:
     test_shots: int | None = None  # if given, each client draws so many of the test examples for each of its classes
     gap: int | None = None  # if given, a share is split off by time, after a gap of so many rows
     test_batch: int = 256  # the examples that an evaluation takes at once
+    are_fitted: bool = False  # whether they have `same_test` since scaling or encoding come from the rows of seed 0
 
     @property
     def have_tests(self) -> bool:

@@ -38,6 +38,7 @@ class Evaluation(NamedTuple):
     # `(state, examples, population, their rows)` for held-out clients, if `means` would give them others' models
     of_newcomers: Callable[[Tree, Tree, Population, "Newcomers | None"], Means] | None = None
     of_state: Callable[[Tree], Means] = lambda state: {}  # those results of `means` that need no examples
+    predictions: Callable[[Tree, Tree, Population], Tree] | None = None  # of streams: "y" and "outputs", by client
 
     def changed_by(self, around: Callable[..., Means]) -> "Evaluation":
         """The evaluation whose means on any test set are `around(the function for that set, its arguments...)`."""
@@ -96,9 +97,18 @@ def of_metrics(
     model_of = functools.partial(global_model, algorithm, declared, values)
 
     def scores(params: Tree, examples: Population, **options: Any) -> Means:
-        return (
-            scoring.score_clients(scored.metrics, scored.model, params, examples, **options) if scored.metrics else {}
-        )
+        if not scored.metrics or who.are_streams:  # whose workload pools the predictions of all periods
+            return {}
+        return scoring.score_clients(scored.metrics, scored.model, params, examples, **options)
+
+    def predictions(state: Tree, examples: Population, population: Population) -> Tree:
+        params, personal = state, algorithm.personal
+        if adapting is not None:
+            params, personal = (model_of(state, population), population, jax.random.key(0)), adapted
+        elif tested == "global":
+            params, personal = model_of(state, population), None
+        rows = length(examples.examples)
+        return scoring._predicted(scored.model, personal, True, rows, min(who.test_batch, 32), params, examples)[0]
 
     def of_clients(state: Tree, examples: Population, population: Population, *, pooled: bool = False) -> Means:
         if adapting is not None:
@@ -180,7 +190,10 @@ def of_metrics(
 
         return evaluate_fn
 
-    return Evaluation(tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None)
+    evaluation = Evaluation(
+        tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None
+    )
+    return evaluation._replace(predictions=on_seen(predictions)) if who.are_streams and scored.metrics else evaluation
 
 
 def _by_clients_themselves(test: Callable) -> Evaluation:

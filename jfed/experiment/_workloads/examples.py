@@ -1,5 +1,6 @@
 """The workload of examples in arrays: a partition among clients, and a model with the loss that suits their labels."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Mapping
@@ -10,12 +11,12 @@ import numpy as np
 
 from jfed import _validate, data
 from jfed._programs import _head
-from jfed.core import Population
+from jfed.core import Population, Tree
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads import blueprints, class_metrics, host_metrics, objective, parties
+from jfed.experiment._workloads import blueprints, class_metrics, fitting, host_metrics, objective, parties
 from jfed.experiment._workloads.blueprints import Blueprint, Task
 from jfed.experiment._workloads.clients import Clients, examples_of
-from jfed.experiment._workloads.data import frames, labels, public, pytorch
+from jfed.experiment._workloads.data import frames, held_out, labels, public, pytorch
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Outline, Workload
 from jfed.experiment.options import OPTIONS
@@ -35,14 +36,19 @@ class Examples(Workload):
 
     def statistics_of(self, population: Population) -> Values:
         """The moments of the inputs if the model standardises them, and of the labels if it predicts numbers."""
-        statistics: Values = {}
-        if self.has_public_data:
-            return statistics
-        if self.blueprint.inputs is not None:
-            statistics["inputs"] = objective.input_moments(self.request, population)
-        if self.blueprint.targets is not None and self.blueprint.targets != blueprints.UNSCALED:
-            statistics["targets"] = blueprints.target_moments(np.asarray(examples_of(population)["y"]))
-        return statistics
+        return _statistics(self.request, self.blueprint, population)
+
+    def other_splits(self) -> list[Tree]:
+        """The data before they were split; or before they were pooled, and after the usual split."""
+        source = self.request.data
+        if source.is_split:
+            return [source.unsplit, examples_of(source.unsplit)]
+        if not (fitting.holds_out(self.clients, self.request) or self.clients.are_streams) or callable(source.train):
+            return []
+        parts = [source.train]
+        with contextlib.suppress(ValueError):  # too few rows, so that no run had this split
+            parts += [held_out.at_random(source).train] if source.kind in ("images", "classes", "regression") else []
+        return [*parts, *map(examples_of, parts)]
 
     def with_blueprint(self, fields: Values) -> Self:
         """The workload with model, loss and metrics for these fields."""
@@ -88,6 +94,10 @@ def workload(request: Request) -> Examples:
     clients = dataclasses.replace(clients_of(options), gap=source.gap, test_shots=test_shots)
     train = first_examples(options["train"])
     blueprint, task = objective.planned(request, train)
+    if source.public is None and (source.rules is not None or _is_scaled_by_data(request, blueprint)):
+        clients = fitting.with_one_split(clients, request)
+    if isinstance(clients.test, float) and _is_scaled_by_data(request, blueprint):
+        blueprint = blueprint._replace(**_statistics(request, blueprint, fitting.trained_on(clients, request)))
     parts = _with_model(request, blueprint, task)
     objective.check_logits(request, parts["model"], train, task)
     blueprints.note_bytes(parts["model"], train)
@@ -109,6 +119,22 @@ def workload(request: Request) -> Examples:
         task=task,
         **parts,
     )
+
+
+def _is_scaled_by_data(request: Request, blueprint: Blueprint) -> bool:
+    has_moments = blueprint.inputs is not None and not request.symmetric_pixels
+    return has_moments or blueprint.targets not in (None, blueprints.UNSCALED)
+
+
+def _statistics(request: Request, blueprint: Blueprint, train: Any) -> Values:
+    statistics: Values = {}
+    if request.data.public is not None:
+        return statistics
+    if blueprint.inputs is not None:
+        statistics["inputs"] = objective.input_moments(request, train)
+    if blueprint.targets not in (None, blueprints.UNSCALED):
+        statistics["targets"] = blueprints.target_moments(np.asarray(examples_of(train)["y"]))
+    return statistics
 
 
 def first_examples(train: Any) -> Any:

@@ -11,19 +11,21 @@ import jax
 import numpy as np
 
 from jfed import _validate, data, declare, graphs, messages
+from jfed._jax.equality import arrays
 from jfed._training._linked import are_nodes, store_of
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads import examples, graph_features, objective
+from jfed.experiment._workloads import examples, fitting, graph_features, objective
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Outline, Workload
 from jfed.experiment.options import OPTIONS, STANDARDISE
 from jfed.experiment.protocols import OnGraph
+from jfed.graphs.clients import _in_store
 from jfed.graphs.partition import labels_of
 
 _PREPARED = (
-    "the saved model would contain statistics of the features of all nodes without noise. Scale the graph's `x` "
+    "the saved model would contain statistics of the features of the training nodes without noise. Scale the graph's `x` "
     "yourself, give standardise=False, and use no protocol that normalises features."
 )
 _OF_DATA = ("train", "test", "validation", "partition", "num_clients", *STANDARDISE)
@@ -93,7 +95,8 @@ def kind_of(train: Any) -> str:
 def workload(request: Request, rules: OnGraph) -> OfGraph:
     """Makes the workload whose `train` is a graph, or lies in one; `rules` are those of its protocol."""
     options, split = request.options, Split({}, {}, {})
-    if isinstance(options["train"], graphs.Graph):
+    is_whole = isinstance(options["train"], graphs.Graph)
+    if is_whole:
         of_data = {name: options[name] for name in _OF_DATA if name in options}
         split = request.memo.once(("graph", of_data), lambda: _split(of_data, rules))  # a partition may take minutes
     options = {name: x for name, x in options.items() if name not in split.used} | split.parts
@@ -108,14 +111,12 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
                 "compare(train): these nodes are not divided into clients. Give the whole graph, or the population "
                 "graphs.subgraphs(graph, owner).train."
             )
-    if options.get("forget") is not None and objective.standardises(split.used):
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(standardise=True): the mean and variance of the graph's features include the clients to forget, "
-            "so unlearning is incomplete",
-            "Give standardise=False, and scale the graph's `x` yourself without the nodes of these clients",
-        )
-    plain = examples.workload(request._replace(options=options))
+    request, standardises = request._replace(options=options), objective.standardises(split.used)
+    if is_whole and (rules.normalised or standardises):
+        split = _prepared(request, split, normalise=rules.normalised, standardise=standardises)
+    plain = examples.workload(request._replace(options=options | split.parts))
+    if split.features is not None:
+        plain = dataclasses.replace(plain, clients=fitting.with_one_split(plain.clients, request))
     fields: Values = vars(plain) | {
         "blueprint": plain.blueprint._replace(features=split.features and split.features._asdict()),
         "reads": plain.reads | split.used.keys(),
@@ -127,6 +128,20 @@ def workload(request: Request, rules: OnGraph) -> OfGraph:
     return OfGraph(**fields, split=split)
 
 
+def _prepared(request: Request, split: Split, **steps: bool) -> Split:
+    """The split whose features are scaled by the statistics of the nodes, or of the graphs, that train."""
+    store = store_of(split.parts["train"])
+    ids = np.sort(fitting.trained_on(examples.clients_of(request.options), request)["x"].ids)
+
+    def make() -> Split:
+        nodes = ids if store.of_nodes else np.flatnonzero(np.isin(store.part, ids))
+        x, features = graph_features.prepared(store.graph.x, nodes, **steps)
+        prepared = store.with_features(x)
+        return split._replace(parts=_in_store(split.parts, lambda _: prepared), features=features)
+
+    return request.memo.once(("prepared", store, arrays.checksum(ids)), make)
+
+
 def _split(options: Values, rules: OnGraph) -> Split:
     for name in ("test", "validation"):
         if options.get(name) is not None and not (isinstance(options[name], float) and 0 < options[name] < 1):
@@ -136,19 +151,18 @@ def _split(options: Values, rules: OnGraph) -> Split:
             )
     graph, standardises = options["train"], objective.standardises(options)
     graph = graphs.largest_component(graph) if rules.largest_component else graph
-    graph, features = graph_features.prepared(graph, normalise=rules.normalised, standardise=standardises)
     flags = {name: options[name] for name in STANDARDISE if name in options}
-    if max(graph.x.max(), -graph.x.min()) > _LARGE and not flags:
+    if max(graph.x.max(), -graph.x.min()) > _LARGE and not (flags or rules.normalised):
         messages.note(f"Some node features exceed {_LARGE} in magnitude. Give standardise=True if training diverges.")
     split = _of_nodes(graph, options, rules) if graph.graph_of is None else _of_graphs(graph, options)
     steps = {
         "its largest component": rules.largest_component,
         "row-normalised features": rules.normalised,
-        "features standardised over all nodes": standardises,
+        "features standardised over the training nodes": standardises,
         f"{len(graph.x):,} nodes and {len(graph.edges):,} edges": True,
     }
     facts = split.facts | {"graph": ", ".join(text for text, applies in steps.items() if applies)}
-    return Split(split.parts, split.used | flags, facts, features)
+    return Split(split.parts, split.used | flags, facts)
 
 
 def _of_graphs(graph: graphs.Graph, options: Values) -> Split:
@@ -177,7 +191,9 @@ def _of_nodes(graph: graphs.Graph, options: Values, rules: OnGraph) -> Split:
         owner, number, name = graph.owner, None, "given with the data"
     else:
         number, rule = (options.get(name, OPTIONS[name].default) for name in ("num_clients", "partition"))
-        owner = registry.owners(rule, of_partition, {"x": graph.x, "y": labels_of(graph)}, number, graph)
+        seen = graphs.normalised(graph) if rules.normalised else graph  # by a partition, which is no part of training
+        seen = graphs.standardised(seen) if objective.standardises(options) else seen
+        owner = registry.owners(rule, of_partition, {"x": seen.x, "y": labels_of(graph)}, number, seen)
         name = rule if isinstance(rule, str) else _by_name.name_of(rule)
     cut = graphs.cut(graph, owner)
     graph, split = _with_split(of_split, graph, np.asarray(owner), options, rules)

@@ -1,6 +1,6 @@
 """Prepares the features of a graph, and lets a kept model prepare those of any graph in the same way.
 
-Notation: F features.
+Notation: V nodes, F features.
 """
 
 import dataclasses
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, graphs, models
+from jfed import _marks, models
 from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph, is_in_graph
 from jfed.core import Tree
@@ -29,25 +29,26 @@ class Preparation(NamedTuple):
     checksum: str  # of the prepared features, which must not be prepared again
 
 
-def prepared(graph: graphs.Graph, *, normalise: bool, standardise: bool) -> tuple[graphs.Graph, Preparation | None]:
-    """Applies `graphs.normalised` and `graphs.standardised`.
+def prepared(
+    x: np.ndarray, nodes: np.ndarray | slice, *, normalise: bool, standardise: bool
+) -> tuple[np.ndarray, Preparation]:
+    """Does what `graphs.normalised` and `graphs.standardised` do, with the statistics of some nodes.
 
     Args:
-      graph: as it was read.
+      x: the features of all nodes as they were read, [V, F].
+      nodes: the rows from which the statistics come.
       normalise: whether to apply the first.
       standardise: whether to apply the second.
 
     Returns:
-      The graph, and what was done to it; None if nothing was.
+      The features, and what was done to them.
     """
-    if not normalise and not standardise:
-        return graph, None
-    smallest, moments = None, None
-    if normalise:
-        smallest, graph = float(graph.x.min()), graphs.normalised(graph)
+    preparation = Preparation(float(x[nodes].min()) if normalise else None, None, "")
     if standardise:
-        moments, graph = [x.tolist() for x in preparing._moments(graph.x)], graphs.standardised(graph)
-    return graph, Preparation(smallest, moments, arrays.checksum(graph.x))
+        moments = preparing._moments(_applied(preparation, x[nodes]))
+        preparation = preparation._replace(moments=[one.tolist() for one in moments])
+    x = _applied(preparation, x)
+    return x, preparation._replace(checksum=arrays.checksum(x))
 
 
 def with_preparation(model: models.Model, preparation: Preparation) -> models.Model:
@@ -57,7 +58,7 @@ def with_preparation(model: models.Model, preparation: Preparation) -> models.Mo
     def of_prepared(function: Callable, params: Tree, x: InGraph, key: jax.Array | None = None) -> Tree:
         if is_in_graph(x):
             if x.store not in stores:
-                stores[x.store] = Store(_applied(preparation, x.store.graph), x.store.part, x.store.hops)
+                stores[x.store] = x.store.with_features(_applied(preparation, x.store.graph.x))
             x = dataclasses.replace(x, store=stores[x.store])
         return function(params, x, key)
 
@@ -70,13 +71,12 @@ def with_preparation(model: models.Model, preparation: Preparation) -> models.Mo
     return with_head(preparing_model, functools.partial(of_prepared, model.features_and_logits), head_path(model))
 
 
-def _applied(preparation: Preparation, graph: graphs.Graph) -> graphs.Graph:
-    x = graph.x
-    if arrays.checksum(x) == preparation.checksum:
-        return graph
+def _applied(preparation: Preparation, x: np.ndarray) -> np.ndarray:
+    if preparation.checksum and arrays.checksum(x) == preparation.checksum:
+        return x
     if preparation.smallest is not None:
         x = preparing._with_normalised_rows(x, preparation.smallest)
     if preparation.moments is not None:
         mean, deviation = np.asarray(preparation.moments, np.float32)
         x = (x - mean) / deviation
-    return dataclasses.replace(graph, x=x)
+    return x

@@ -6,11 +6,13 @@ all of these and test nothing. Round t >= H tests on period t, and trains on the
     accuracy           over all examples that have been tested so far
     recent_accuracy    over those since the previous evaluation
 
-Notation: H periods of history, M periods that a client remembers.
+Metrics that are no means, such as AUC and F1, come from all these predictions together, which the state holds.
+
+Notation: E examples, H periods of history, M periods that a client remembers.
 """
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -18,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate, algorithms, availability, declare, messages, tree
-from jfed._training import _declaration
+from jfed._training import _declaration, _labels
 from jfed.availability._timeline import ARRIVAL, Timeline
 from jfed.core import Algorithm, Cohort, Population, Tree
 from jfed.data import _parts
@@ -32,6 +34,8 @@ from jfed.experiment._workloads.examples import Examples
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.workload import Facts, Made, Outline, Workload
 from jfed.experiment.options import names
+from jfed.metrics.named import Metric
+from jfed.metrics.predictions import Predictions
 
 _COUNT = " count"
 _FAR = 100  # standard deviations
@@ -100,11 +104,10 @@ class Tally(NamedTuple):
     weight: Means  # the sum of the counts of the metric
 
     def add(self, means: Means, examples: jax.Array) -> "Tally":
-        """Adds the results of `_with_counts` on the examples of a period; a metric of the host may be undefined."""
+        """Adds the results of `_with_counts` on the examples of a period."""
         mean, weight = {}, {}
         for name, before in self.mean.items():
-            of_host = jnp.where(jnp.isnan(means[name]), 0, 1)
-            added = jnp.where(examples > 0, examples * means.get(name + _COUNT, of_host), 0).astype(before.dtype)
+            added = jnp.where(examples > 0, examples * means[name + _COUNT], 0).astype(before.dtype)
             weight[name] = self.weight[name] + added
             after = before + added / jnp.where(added > 0, weight[name], 1) * (means[name] - before)
             mean[name] = jnp.where(added > 0, after, before).astype(before.dtype)
@@ -129,6 +132,38 @@ def _with_counts(metrics: Callable) -> Callable:
     return lambda params, batch: both(params, batch)
 
 
+class Predicted(NamedTuple):
+    """The predictions for all examples that have been tested, in that order."""
+
+    rows: Tree  # "y" and "outputs", [E, ...]
+    recent: jax.Array  # [] int32, the first row since the previous evaluation
+    count: jax.Array  # [] int32
+
+    def add(self, rows: Tree, count: jax.Array, *, is_first: jax.Array) -> "Predicted":
+        """Appends the first `count` of some rows; `is_first` says that an evaluation has preceded them."""
+        place = jnp.arange(length(self.rows)) - self.count
+
+        def appended(before: jax.Array, new: jax.Array) -> jax.Array:
+            is_new = jnp.expand_dims(place >= 0, range(1, before.ndim))
+            return jnp.where(is_new, new[place.clip(0)].astype(before.dtype), before)
+
+        recent = jnp.where(is_first, self.count, self.recent)
+        return Predicted(jax.tree.map(appended, self.rows, rows), recent, self.count + count.astype(jnp.int32))
+
+    def scores(self, metrics: Mapping[str, Metric]) -> Means:
+        """Each metric over all rows, and over the recent ones."""
+        names = [*metrics, *(f"recent_{name}" for name in metrics)]
+
+        def on_host(own: Predicted) -> dict[str, np.ndarray]:
+            found = Predictions(**{name: np.asarray(x)[: int(own.count)] for name, x in own.rows.items()})
+            parts = found, found.between(int(own.recent), int(own.count))
+            values = [metric.of_predictions(part) for part in parts for metric in metrics.values()]
+            return {name: np.asarray(x, np.float32) for name, x in zip(names, values, strict=True)}
+
+        like = dict.fromkeys(names, jax.ShapeDtypeStruct((), jnp.float32))
+        return jax.pure_callback(on_host, like, self, vmap_method="sequential")
+
+
 class Tested(NamedTuple):
     """The state of a method, with its results so far."""
 
@@ -136,6 +171,7 @@ class Tested(NamedTuple):
     round: jax.Array  # [] int32, those that are completed
     all: Tally
     recent: Tally
+    predicted: Predicted | None = None  # for the metrics of the host
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
@@ -171,7 +207,8 @@ class Online(Examples):
 
         def means(state: Tested, test: Tree, population: Population) -> Means:
             recent = {f"recent_{name}": x for name, x in state.recent.means().items()}
-            return state.all.means() | recent | parts.evaluation.of_state(state.method)
+            scores = {} if state.predicted is None else state.predicted.scores(self.scored.metrics)
+            return state.all.means() | recent | scores | parts.evaluation.of_state(state.method)
 
         return Made(
             algorithm=self._tested_first(parts, values),
@@ -196,11 +233,15 @@ class Online(Examples):
             count = arriving.size.sum()
             recent = tree.select(state.round % every == 0, nothing(), state.recent)
             after, log = method.round(state.method, cohort, key)
-            return Tested(after, state.round + 1, state.all.add(means, count), recent.add(means, count)), log
+            predicted = state.predicted
+            if predicted is not None and parts.evaluation.predictions is not None:
+                rows = parts.evaluation.predictions(state.method, arriving, known)
+                predicted = predicted.add(rows, count, is_first=state.round % every == 0)
+            return Tested(after, state.round + 1, state.all.add(means, count), recent.add(means, count), predicted), log
 
         return _declaration.wrapped(
             method,
-            init=lambda params: Tested(method.init(params), jnp.int32(0), nothing(), nothing()),
+            init=lambda params: Tested(method.init(params), jnp.int32(0), nothing(), nothing(), self._no_predictions()),
             round=round_fn,
             params=lambda state: method.params(state.method),
             personal=None if personal is None else lambda state, i: personal(state.method, i),
@@ -211,9 +252,23 @@ class Online(Examples):
             real = {"real": jnp.ones(2, bool)} if _validate.takes(metrics, "real") else {}
             return metrics(self.model.init(key), batch, **real)
 
-        examples = self.clients.first_examples()
-        batch = jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape[1:]), x.dtype), examples)
-        return [*jax.eval_shape(of_batch, jax.random.key(0), batch), *self.scored.metrics]
+        return list(jax.eval_shape(of_batch, jax.random.key(0), self._batch()))
+
+    def _no_predictions(self) -> Predicted | None:
+        def of_batch(key: jax.Array, batch: Tree) -> Tree:
+            return {
+                "y": batch["y"],
+                "outputs": tree.wide(_labels.predict(self.model.apply, self.model.init(key), batch)),
+            }
+
+        if not self.scored.metrics:
+            return None
+        size, shapes = length(self.clients.first_examples()), jax.eval_shape(of_batch, jax.random.key(0), self._batch())
+        rows = jax.tree.map(lambda x: jnp.zeros((size, *x.shape[1:]), x.dtype), shapes)
+        return Predicted(rows, jnp.int32(0), jnp.int32(0))
+
+    def _batch(self) -> Tree:
+        return jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape[1:]), x.dtype), self.clients.first_examples())
 
     def description(self) -> Values:
         """Adds the history; the periods are among the examples."""
@@ -226,8 +281,6 @@ class Online(Examples):
         own["remembered"] = "all periods so far" if remember is None else f"the last {remember:,} periods"
         own["remembered"] = "the last period" if remember == 1 else own["remembered"]
         own["test"] = "each example before any training on it"
-        if self.scored.metrics:
-            own["test"] += f", with {' and '.join(self.scored.metrics)} as a weighted mean over periods"
         return super().caption(facts, outline) | own
 
 

@@ -131,6 +131,7 @@ class Origin(NamedTuple):
     is_by_seed: bool = False  # whether each seed has its own
     config: Mapping[str, Any] = {}  # of the cell that has trained it, if that is known
     same_test: bool = False  # as in the `Clients` of that cell
+    seed: int = 0  # whose model all seeds start from, unless each has its own
     former_classes: bool = False  # whether that cell may have the `partition.classes` of 0.7
 
 
@@ -234,6 +235,10 @@ class Workload:
     def statistics_of(self, population: Population) -> Values:
         """Measures on these clients what the model has taken from its data, as fields of its blueprint."""
         return {}
+
+    def other_splits(self) -> list[Tree]:
+        """What `train` would be if its data were held out in another way; each has some of its test examples."""
+        return []
 
     def with_blueprint(self, fields: Values) -> "Workload":
         """The workload whose model is built with other fields of its blueprint, such as those of `statistics_of`."""

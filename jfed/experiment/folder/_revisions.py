@@ -183,6 +183,18 @@ REVISIONS = (
         "never gives a method the examples that its run holds out for validation or testing",
         lambda cell, _: cell.differs_by_run,
     ),
+    Revision(
+        _OF_ALL,
+        20,
+        "fits scaling, missing values and categories without the test examples",
+        lambda cell, _: cell.clients.are_fitted,
+    ),
+    Revision(
+        _OF_ALL,
+        21,
+        "pools AUC, F1 and such metrics over the periods of online learning",
+        lambda cell, _: cell.clients.are_streams and bool(cell.scored.metrics),
+    ),
 )
 
 

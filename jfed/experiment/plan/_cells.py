@@ -70,7 +70,7 @@ def cells(design: Design, workloads: Workloads, *, samples_peers: bool = False) 
     for level in (shared, *(of_settings[cell.setting] for cell in all_cells)):
         _values.check_read(level, all_cells, "any method", is_shared=level is shared)
     _note_ignored(shared, all_cells)
-    same_test = any(cell.tune or (cell.threat and cell.threat.root) for cell in all_cells)
+    same_test = any(cell.clients.same_test or cell.tune or (cell.threat and cell.threat.root) for cell in all_cells)
     changed = {cell.workload: cell.workload.with_clients(same_test=same_test) for cell in all_cells}
     return [cell.with_workload(changed[cell.workload]) for cell in all_cells]
 

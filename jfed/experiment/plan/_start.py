@@ -12,13 +12,13 @@ import numpy as np
 
 from jfed import _unread, messages, tree
 from jfed._storage import _files
-from jfed._training import _effects
-from jfed.core import Tree
+from jfed.core import Population, Tree
 from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _described, kept
 from jfed.experiment._workloads import server_data
 from jfed.experiment._workloads.blueprints import Blueprint
-from jfed.experiment._workloads.data import encoding
+from jfed.experiment._workloads.clients import examples_of
+from jfed.experiment._workloads.data import encoding, labels
 from jfed.experiment._workloads.workload import Origin, Workload
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _folder
@@ -26,6 +26,11 @@ from jfed.experiment.plan import _weights
 from jfed.report._cells import seed_folder
 
 _DECIDE_TESTS = ("test", "partition", "num_clients", "server_data")
+_SAME_SPLIT = (
+    "Give a separate test set as `test`, or run the earlier comparison and this one with the same test share, "
+    "partition, clients and seeds"
+)
+_OF_NEWCOMERS = ("hold_out", "partition", "num_clients")
 
 
 def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> Workload:
@@ -88,6 +93,11 @@ def started_from(workload: Workload, source: Any, *, resumes: bool = False) -> W
     if stored is not None:
         origin = origin._replace(config=stored.config, same_test=stored.same_test)
         origin = origin._replace(former_classes=stored.may_have_former_classes)
+        origin = origin._replace(seed=int(folder.name.removeprefix("seed_")) if is_of_seed else 0)
+        if isinstance(workload.clients.test, float) or workload.clients.have_newcomers:
+            # Nothing is fitted anew, so these runs can hold out what the model's run did.
+            same_test = stored.same_test or (not is_by_seed and _has_same_data(workload, origin))
+            workload = workload.with_clients(same_test=same_test)
     return _with_start(workload, origin)
 
 
@@ -110,85 +120,80 @@ def _is_kept(source: Any) -> bool:
 def _check_encoding(of_model: encoding.Encoding, of_data: encoding.Encoding, *, resumes: bool) -> None:
     """Data have another encoding if the user has read them, or if they serve another model or earlier runs too."""
     if found := encoding.difference(of_model, of_data):
-        if not resumes:
-            raise ValueError(
-                f"compare(start_from): the saved model and the data are encoded differently ({found}). If you read the "
-                "data yourself, give their file path instead, so that jfed reads them as the model expects. If several "
-                "start_from models share the data, give each its own setting."
-            )
-        what = (
-            "compare(start_from): these resumed runs keep the encoding of the data that they began with, which does "
-            f"not match the start_from model ({found})"
+        fix = (
+            "If you read the data yourself, give their file path instead, so that jfed reads them as the model "
+            "expects. If several start_from models share the data, give each its own setting"
         )
-        messages.warn(
-            messages.DoubtfulData, what, "Train the runs anew, in another folder or with retrain_changed=True"
-        )
+        if resumes:
+            fix = "These resumed runs keep the encoding that they began with, so train them anew in another folder"
+        raise ValueError(f"compare(start_from): the saved model and the data are encoded differently ({found}). {fix}.")
     if "" not in (of_model.tokenizer, of_data.tokenizer) and of_model.tokenizer != of_data.tokenizer:
-        what = (
+        raise ValueError(
             f"compare(start_from): the saved model was trained with the tokenizer {of_model.tokenizer}, but these runs "
-            f"use {of_data.tokenizer}"
+            f"use {of_data.tokenizer}. Give tokenizer={of_model.tokenizer}, or start from "
+            "experiment.load_model(FOLDER).params if both have the same tokens."
         )
-        messages.warn(messages.DoubtfulData, what, f"Give tokenizer={of_model.tokenizer}")
 
 
 def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
-    """Refuses seeds without a model to start from, and warns if that has trained on their test examples.
+    """Refuses seeds without a model to start from, and a model that has trained on their test examples.
 
     Args:
       cell: the method in its setting.
       config: its values, as its folder holds them.
       seeds: those that are to train.
     """
-    origin = cell.workload.origin
+    origin, clients = cell.workload.origin, cell.clients
     if origin is None:
         return
     for seed in seeds:
         origin.params(seed)
-    trained_on = server_data.with_share(cell.workload, origin.config.get("server_data"))
-    if origin.config.get("train") not in (config.get("train"), _described.described(trained_on)):
+    if "train" not in origin.config:
         return
-    if cell.clients.are_streams:
-        _effects.caveat("its initial model has trained on examples that have not arrived")
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(start_from): the initial model has trained on this stream of data, so it has already seen the "
-            "examples that it is tested on",
-            "Start from a model that was trained only on earlier examples",
-        )
+    if origin.config["train"] != config.get("train") and not _has_same_data(cell.workload, origin):
+        tested = [*labels.tested({**cell.workload.options, **cell.workload.by_name()}).values()]
+        if _is_among(origin, [*cell.workload.other_splits(), *tested, *map(examples_of, tested)]):
+            raise _leak("test on", _SAME_SPLIT)
         return
-    holds_out = isinstance(cell.clients.validation, float) and (cell.tune or cell.clients.validate)
+    if clients.are_streams:
+        raise _leak("test on as they arrive", "Start from a model that was trained only on earlier examples")
+    holds_out = isinstance(clients.validation, float) and (cell.tune or clients.validate)
     is_redrawn = origin.former_classes != (ON_FORMER_DRAW.get() is not None) and _may_draw_classes(cell)
-    if is_redrawn and (holds_out or isinstance(cell.clients.test, float)):
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(start_from): partition.classes has changed since jfed 0.7, so the initial model may have trained "
-            "on examples that these runs hold out",
-            "Train that model and this comparison anew, or give separate examples as `test` and `validation`",
+    if is_redrawn and (holds_out or isinstance(clients.test, float)):
+        raise _leak(
+            "hold out, since partition.classes has changed since jfed 0.7",
+            "Train that model anew, or give separate examples as `test` and `validation`",
         )
-    has_held_out = origin.config.get("validates") and not cell.tune and (origin.is_by_seed or list(seeds) == [0])
-    if holds_out and not has_held_out:
-        _effects.caveat("its initial model has trained on its validation examples")
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(start_from): the initial model has trained on examples that these runs hold out for validation",
-            "Give separate examples as `validation`, or run both the earlier comparison and this one with "
-            "result=validation and without `tune`",
-        )
-    if not isinstance(cell.clients.test, float):
-        return
+    is_same_run = origin.is_by_seed or list(seeds) == [origin.seed]
     is_alike = all(origin.config.get(name) == config.get(name) for name in _DECIDE_TESTS)
-    if origin.same_test or cell.clients.same_test:
-        is_alike &= origin.same_test == cell.clients.same_test or list(seeds) == [0]
-    else:
-        is_alike &= origin.is_by_seed or list(seeds) == [0]
-    if not is_alike:
-        _effects.caveat("its initial model has trained on its test examples")
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(start_from): the initial model has trained on examples that these runs hold out for the test",
-            "Give a separate test set as `test`, or run the earlier comparison and this one with the same test share, "
-            "partition, clients and seeds",
+    if holds_out and not (origin.config.get("validates") and not cell.tune and is_same_run and is_alike):
+        raise _leak(
+            "hold out for validation",
+            "Give separate examples as `validation`, or run both the earlier comparison and this one with "
+            "result=validation, the same seeds and no `tune`",
         )
+    # The seeds whose split the model has, and those whose split these runs have, must be the same.
+    theirs = [0 if origin.same_test else seed if origin.is_by_seed else origin.seed for seed in seeds]
+    is_same_draw = theirs == [0 if clients.same_test else seed for seed in seeds]
+    if clients.have_newcomers:
+        has_same_clients = all(origin.config.get(name) == config.get(name) for name in _OF_NEWCOMERS)
+        if not (has_same_clients and (is_same_draw or isinstance(clients.train, Population))):
+            raise _leak("hold out with their clients", "Give both comparisons the same hold_out, partition and seeds")
+    elif isinstance(clients.test, float) and not (is_alike and is_same_draw):
+        raise _leak("hold out for the test", _SAME_SPLIT)
+
+
+def _leak(use: str, fix: str) -> ValueError:
+    return ValueError(f"compare(start_from): the initial model has trained on examples that these runs {use}. {fix}.")
+
+
+def _has_same_data(workload: Workload, origin: Origin) -> bool:
+    """Whether the model's comparison had the workload's `train`."""
+    return _is_among(origin, [server_data.with_share(workload, origin.config.get("server_data"))])
+
+
+def _is_among(origin: Origin, parts: Sequence[Tree]) -> bool:
+    return any(origin.config.get("train") == _described.described(part) for part in parts)
 
 
 def _may_draw_classes(cell: Cell) -> bool:

@@ -327,12 +327,13 @@ def _check_validation(cell: Cell, test: Tree) -> None:
         )
     if validates and test is not None:
         shared = np.isin(checksums(examples_of(validation)), checksums(examples_of(test)))
+        if shared.any():  # examples of a few categories recur in any part, also among the training examples
+            shared &= ~np.isin(checksums(examples_of(validation)), checksums(cell.clients.first_examples()))
         if shared.any():
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare(validation): {shared.sum()} of its {shared.size} examples are also test examples, so the "
-                "results of tuned methods are too optimistic",
-                "Remove these examples, or leave out `validation` to tune on a share of the training examples",
+            raise ValueError(
+                f"compare(validation): {shared.sum()} of its {shared.size} examples are also test examples, so tuning "
+                "would see the test. Remove these examples, or leave out `validation` to tune on a share of the "
+                "training examples."
             )
 
 

@@ -1,9 +1,8 @@
-"""Warns of arguments by which a method gets examples on which it is tested or validated."""
+"""Refuses arguments by which a method gets examples on which it is tested or validated."""
 
 import functools
 
-from jfed import declare, messages
-from jfed._training import _effects
+from jfed import declare
 from jfed.experiment import _by_name
 from jfed.experiment._workloads import seen
 from jfed.experiment.cell import NOT_PASSED, Cell
@@ -22,15 +21,10 @@ def check(cell: Cell) -> None:
     runs = [seen.Run(), seen.Run(tunes=True)] if cell.tune else [seen.Run()]
     for run in runs if arguments else ():
         population, evaluated = run.examples(cell.clients)
-        for name, value in list(arguments.items()):
+        for name, value in arguments.items():
             if count := seen.count_evaluated(value, population.examples, evaluated):
-                del arguments[name]
-                what = f"its argument {name} holds examples on which it is tested or validated"
-                _effects.caveat(what)
-                messages.warn(
-                    messages.DoubtfulComparison,
-                    f"compare: the results of {cell.label} are too optimistic, since its argument {name} contains "
-                    f"examples on which it is tested or validated ({count:,} in seed 0)",
-                    "Pass the method separate examples under an argument name of your own, or let it read training "
-                    "examples from an argument `train`",
+                raise ValueError(
+                    f"compare: the argument {name} of {cell.label} contains examples on which it is tested or "
+                    f"validated ({count:,} in seed 0). Pass the method separate examples under an argument name of "
+                    "your own, or let it read training examples from an argument `train`."
                 )

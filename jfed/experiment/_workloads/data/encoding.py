@@ -64,6 +64,11 @@ def features_of(rules: "Rules") -> list[str]:
     return [name for column in rules.parties.get("x", ()) for name in feature_names(rules, column)]
 
 
+def have_same_inputs(one: "Rules", other: "Rules") -> bool:
+    """Whether two rules give the rows of their table the same features."""
+    return features_of(one) == features_of(other) and all(one.columns[x] == other.columns[x] for x in one.gaps)
+
+
 def difference(kept: Encoding, own: Encoding) -> str:
     """Names the first input or output that has another meaning in two encodings; "" if there is none."""
     pairs = {"column": (kept.features, own.features), "word": (kept.words, own.words)}

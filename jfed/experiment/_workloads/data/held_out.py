@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 
-from jfed import data, messages
+from jfed import data
 from jfed.core import Population, Tree
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data.record import Data
@@ -40,7 +40,7 @@ def by_time(whole: Data, split: str | None = None, window: int | None = None, ho
             whole = whole._replace(public=data.windows(whole.public, past=window, horizon=horizon))
         notes.append(f"Windows of {window} rows forecast {label} in the next {horizon}.")
     if is_split:
-        share = _HELD_OUT if test is None else test
+        share, whole = _HELD_OUT if test is None else test, whole._replace(unsplit=train)
         train, test = data.split_by_time(train, 1 - share, gap=horizon - 1)
         notes.append(
             f"The last {100 * share:g} % of the {'windows' if window else 'rows'} of each series are held out."
@@ -73,8 +73,7 @@ def at_random(whole: Data) -> Data:
         f"The data have no test part, so {100 * _HELD_OUT:g} % of {'each class' if by_class else f'the {unit}'} "
         f"({is_test.sum()} of {is_test.size} {unit}) are held out, the same for all methods and seeds."
     )
-    messages.note(note)
-    return whole._replace(train=part(~is_test), test=part(is_test), note=note)
+    return whole._replace(train=part(~is_test), test=part(is_test), note=note, unsplit=whole.train)
 
 
 def _held_out(y: np.ndarray, owner: np.ndarray, *, keep_clients: bool) -> np.ndarray:

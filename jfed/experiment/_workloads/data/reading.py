@@ -292,7 +292,10 @@ def _read(train: Any, test: Any, options: Values, name: str | None) -> Data:
     if is_whole:
         return whole._replace(test=None)
     whole = held_out.by_time(whole, **in_time)
-    return held_out.at_random(whole) if whole.test is None and has_reader else whole
+    if whole.test is None and has_reader:
+        whole = held_out.at_random(whole)
+        messages.note(whole.note)
+    return whole
 
 
 def _is_own(source: Any) -> bool:

@@ -48,6 +48,12 @@ class Data(NamedTuple):
     holder: str | None = None  # that of them with the labels
     declared_classes: Sequence[str] = ()  # by a table, a library or a kept model; each has a logit, even without rows
     timeline: Timeline | None = None  # of online learning
+    unsplit: Any = None  # `train` as it was read, if the test part was held out from it here
+
+    @property
+    def is_split(self) -> bool:
+        """Whether the test part was held out here."""
+        return self.unsplit is not None
 
     @property
     def are_as_given(self) -> bool:

@@ -16,7 +16,7 @@ from jfed.core import Population, Tree
 from jfed.data import _parts
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
-from jfed.experiment._workloads.data import public
+from jfed.experiment._workloads.data import refitting
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment.options import OPTIONS
 
@@ -192,7 +192,7 @@ def _with_rules_of_history(whole: Data, is_history: np.ndarray) -> Data:
             f"compare(history=0): the column {needy[0]!r} has words or missing values, whose encoding must come from "
             "earlier rows. Give a `history` above 0, or a table with such rows as public_data=FILE."
         )
-    whole = public.with_rules_of(whole, np.asarray(examples_of(whole.train)["x"])[is_history])
+    whole = refitting.with_rules_of(whole, np.asarray(examples_of(whole.train)["x"])[is_history])
     assert whole.rules is not None
     if later := [name for name, words in before.items() if whole.rules.columns[name] != words]:
         messages.note(

@@ -64,8 +64,8 @@ class ScenarioClients(Clients):
 
     @property
     def have_one_partition(self) -> bool:
-        """So that all seeds hold out the same clients' examples."""
-        return self.same_test and bool(self.scenario.held_out)
+        """So that all seeds hold out the same clients' examples, or forget those that a fit has left out."""
+        return self.same_test and bool(self.scenario.held_out or (self.leaving and self.are_fitted))
 
     @property
     def are_fixed(self) -> bool:

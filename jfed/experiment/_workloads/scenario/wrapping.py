@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +12,9 @@ from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.blueprints import Task
 from jfed.experiment._workloads.clients import Clients
-from jfed.experiment._workloads.data.reading import Data
 from jfed.experiment._workloads.evaluation import Evaluation
 from jfed.experiment._workloads.examples import Examples
+from jfed.experiment._workloads.fitting import domains
 from jfed.experiment._workloads.objective import output_shape
 from jfed.experiment._workloads.request import Request
 from jfed.experiment._workloads.scenario import drawing, reading, staging, testing
@@ -47,6 +47,10 @@ class InScenario(Workload):
     def statistics_of(self, population: Population) -> Values:
         """Those of the plain workload."""
         return self.plain.statistics_of(population)
+
+    def other_splits(self) -> list[Tree]:
+        """Those of the plain workload."""
+        return self.plain.other_splits()
 
     def with_blueprint(self, fields: Values) -> Workload:
         """The plain workload with these, in the same scenario."""
@@ -191,13 +195,6 @@ def in_scenario(plain: Workload, request: Request) -> Workload:
         )
     workload = _wrapped(plain, scenario, request)
     return _without_unseen(workload) if scenario.held_out or scenario.leaving else workload
-
-
-def domains(clients: Clients, source: Data) -> Sequence[str]:
-    """The names of the clients of the data, or else their numbers."""
-    if clients.train is source.train and source.clients:
-        return source.clients
-    return list(map(str, range(clients.number)))
 
 
 def _wrapped(plain: Workload, scenario: Scenario, request: Request) -> InScenario:
