@@ -4,9 +4,6 @@ A work's name tells whether shapes and traced programs are equal, but the latter
 Declared values hold on any, and have names.
 """
 
-import functools
-
-from jfed import messages
 from jfed.deploy import _declared
 from jfed.deploy._declared import METHOD, MODEL, OF_CLIENTS
 from jfed.deploy._notes import Offer
@@ -21,7 +18,7 @@ def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *,
     Args:
       works: those of the node, by name.
       work: the server's name.
-      offer: None from a server of an earlier version.
+      offer: None from a server of an earlier version, or a transport that drops it.
       who: the node, for messages.
       check_model: False lets the values of the model differ.
 
@@ -56,7 +53,10 @@ def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *,
         parts = (*OF_CLIENTS, METHOD) if has_noise == counts_on_noise else (METHOD,)  # a node may add noise unasked
         difference = _difference(offer, own, values=(*OF_CLIENTS, METHOD) + (MODEL,) * check_model, parts=parts)
         if offer is None:
-            _say_unchecked(who, work)
+            raise ValueError(
+                f"{who}: it cannot check that settings such as the learning rate match the server's, which has another "
+                "version or device. Upgrade jfed at the server, or let your transport pass on `Request.offer`."
+            )
     if difference:
         raise ValueError(f"{who}: the server has other settings, such as another {difference}. {_CURE}.")
     return own
@@ -67,13 +67,3 @@ def _difference(offer: Offer | None, own: Own, *, values: tuple[str, ...], parts
         return ""
     named = _declared.difference(offer.declared, own.declared, values=values, parts=parts)
     return named or _declared.noise_difference(offer.noise, own.declared, offer.size)
-
-
-@functools.cache
-def _say_unchecked(who: str, work: str) -> None:
-    """Says once for each work that only its shapes were compared."""
-    reason = "the server runs an older version of jfed, or its transport drops `Request.offer`"
-    messages.note(
-        f"{who}: cannot check that settings such as the learning rate match the server's, because {reason}. Make sure "
-        "yourself that they match"
-    )

@@ -26,7 +26,8 @@ class Asker:
 
     Attributes:
       columns: those that a node has reported first, which stand for the server's if it has none.
-      passed_over: the clients without whose nodes a round of this run has gone on.
+      needs_all: whether the transport declares that no round may go on without a node that it has asked.
+      passed_over: for each client, the times that a round of this run has gone on without its node.
       summed: for each node, the `Report.summed` of its last answer.
     """
 
@@ -38,26 +39,27 @@ class Asker:
         self._given_up = set[int]()  # missing nodes for which a round has waited in vain
         self._timeouts = collections.Counter[int]()  # that each node has cost since its last answer
         self._rests = collections.Counter[int]()  # rounds until it is asked again
-        self.passed_over, self.summed = set[int](), dict[int, Sequence[int]]()
-        self._refusal = ""  # the last warning of the transport
+        self.passed_over, self.summed = collections.Counter[int](), dict[int, Sequence[int]]()
+        self.needs_all: bool = getattr(nodes, "needs_all", False)
         self._heard = set[tuple[int, str]]()
 
     def begin(self) -> None:
         """Forgets what belongs to an earlier run."""
-        self.columns, self._refusal = {}, ""
+        self.columns = {}
         for known in (self._given_up, self._timeouts, self._rests, self._heard, self.passed_over):
             known.clear()
 
     def __call__(self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct]) -> Answers:
         """Asks once; returns the answers whose arrays have the shapes of `like`, and names other nodes on stderr."""
         answers = self._once(requests, like)
-        self._tell_silent(requests.keys() - answers.keys())
+        self._tell_silent(() if self.needs_all else requests.keys() - answers.keys())
         return answers
 
     def until(
         self, requests: Mapping[int, Request], like: Sequence[jax.ShapeDtypeStruct], needs: Callable[[Answers], int]
     ) -> Answers:
         """The same, but asks the missing nodes again while it has fewer answers than it `needs`, up to the timeout."""
+        needs = (lambda answers: len(requests)) if self.needs_all else needs
         resting = {client for client in requests if self._rests[client] > 0}
         self._rests.subtract(resting)
         answers = self._once({client: one for client, one in requests.items() if client not in resting}, like)
@@ -74,18 +76,17 @@ class Asker:
             time.sleep(min(pause, max(deadline - time.monotonic(), 0.0)))
             pause = min(2 * pause, _LONGEST_PAUSE)
             answers |= self._once({client: requests[client] for client in sorted(missing)}, like)
+        self.passed_over.update(requests.keys() - answers.keys())
         self._tell_silent(requests.keys() - answers.keys())
         return answers
 
     def give_up(self, requests: Mapping[int, Request], needed: int, why: str, *, fix: str = "") -> None:
         """Ends the run, since a round could not train; only warns if another cohort may have the `needed` nodes."""
         available = self.known() - self._missing
-        if available <= requests.keys() or len(available) < needed:
+        if self.needs_all or available <= requests.keys() or len(available) < needed:
             number = next(iter(requests.values())).round + 1
             fix = fix or "Start the missing nodes and resume the run, or raise timeout"
-            raise ValueError(
-                f"deploy.over: round {number} could not train, since {why}. {fix}. {self._refusal}".strip()
-            )
+            raise ValueError(f"deploy.over: round {number} could not train, since {why}. {fix}.")
         offer = _notes.offer_in(next(iter(requests.values())).offer)
         what = (
             f"deploy.over: {'an exchange with the nodes' if offer and offer.exchange else 'a round'} was left out, "
@@ -105,9 +106,7 @@ class Asker:
         if not requests:
             return {}
         limit, began = most_bytes(like) + _notes.REPORT_BYTES, time.monotonic()
-        with _notes.own_doubts() as refusals:
-            answers = self._nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, self._timeout)
-        self._refusal = refusals[-1].text if refusals else self._refusal
+        answers = self._nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, self._timeout)
         good: Answers = {}
         for client, answer in answers.items():
             has_report = client in requests and requests[client].offer and len(answer) == len(like) + 1
@@ -157,7 +156,6 @@ class Asker:
                 _notes.warn_again(who, kind)
 
     def _tell_silent(self, clients: Collection[int]) -> None:
-        self.passed_over.update(clients)
         if clients:
             tell(f"no answer from {self.listed(clients)}, so the round continues with the other nodes")
 

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 
-from jfed import messages
 from jfed._distributed import _transport
 from jfed.deploy import _wire
 from jfed.deploy._asking import listed
@@ -48,7 +47,7 @@ class Processes:
         """
         self.address: Address = door.getsockname()[:2]
         self._rows, self._say = dict[int, int](), _wire.Teller()
-        self._has_answers = False
+        self._has_trained = set[int]()  # the nodes that have answered a request of a round
         self.names, self._checks_names = None if names is None else list(names), checks_names
         self._members = _transport.Members(
             door, authkey, admit=self._admit, tell=self._say, tls=tls, identify=self._identify
@@ -62,11 +61,11 @@ class Processes:
     def exchange(self, requests: Mapping[int, Request], timeout: float) -> dict[int, list[np.ndarray]]:
         """Sends requests to the nodes that are connected, and returns the answers that come in time.
 
-        If no node at all is connected, waits for one. A node whose method has other shapes or settings refuses, and is
-        named in a warning. One that still owes the answer to an earlier request is waited for only as long as others.
+        If no node at all is connected, waits for one. One that still owes the answer to an earlier request is waited
+        for only as long as others.
 
         Raises:
-          ValueError: if a node refuses, and no other has answered in this run or is left.
+          ValueError: if a node refuses, as one does whose method has other shapes or settings.
         """
         if requests:
             if (first := next(iter(requests.values()))).number:
@@ -89,12 +88,9 @@ class Processes:
                 others_done.set()
         answers = {client: reply.result() for client, reply in replies.items()}
         good = {client: reply for client, reply in answers.items() if isinstance(reply, list)}
-        self._has_answers |= bool(good)
-        for refusal in (reply for reply in answers.values() if isinstance(reply, str)):
-            if not good and not (self._has_answers and self._members.lines):
-                raise ValueError(refusal)
-            self._say(f"a node has refused to train: {refusal}")
-            messages.warn(messages.DoubtfulTraining, f"A node has left the run: {refusal}")
+        self._has_trained |= {client for client in good if requests[client].number}
+        if refusals := [reply for reply in answers.values() if isinstance(reply, str)]:
+            raise ValueError(refusals[0])
         return good
 
     def wait_for(self, nodes: int, timeout: float) -> None:
@@ -129,10 +125,13 @@ class Processes:
                 f"this node reports {hello.value} training examples. Give the node at least 1 and fewer than 2^31 "
                 "examples."
             )
+        if hello.number in self._has_trained and (had := self._rows[hello.number]) != hello.value:
+            return (
+                f"this node has {hello.value:.0f} rows, and had {had} when it last trained for this server. Restore "
+                "its data, or restart the server for a new run."
+            )
         if hello.number in self._rows:
-            had = self._rows[hello.number]
-            other_rows = f", with {hello.value:.0f} rows instead of {had}" if had != hello.value else ""
-            self._say(f"{self._who(hello.number)} is back{other_rows}")
+            self._say(f"{self._who(hello.number)} is back")
         self._rows[hello.number] = int(hello.value)
         return ""
 

@@ -97,7 +97,7 @@ class SecureSum:
                     "fewer, so the round continues without that node"
                 )
             threshold = max((len(members) - 1) // 2 + 1, max(demands[i] for i in members) - 1)
-            phases = _Phases(ask, requests[members[0]].number, threshold, needs_all=bool(fixed))
+            phases = _Phases(ask, requests[members[0]].number, threshold, needs_all=bool(fixed) or ask.needs_all)
             try:
                 reported, total = self._decrypted(phases, {i: public[i] for i in members}, times)
                 break

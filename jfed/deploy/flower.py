@@ -22,8 +22,8 @@ late node is free for the next one; the clocks of the machines must differ by le
 
 A SuperNode that is killed and starts again has a new id, unless it has a key of its own
 (`--auth-supernode-private-key`). jfed asks it which client it runs, and that client takes part from the next round on.
-If the app of a node fails, its error is on stderr, and the run ends if no other node has answered when it was last
-asked.
+If the app of a node fails, the run ends. Only the text of a refusal reaches the server, since other errors may quote
+the node's data.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, messages
+from jfed import _machine
 from jfed._storage import _files
 from jfed.deploy import _works, processes
 from jfed.deploy.node import Node, Request, tell
@@ -44,6 +44,7 @@ _MEMORY = "jfed memory"
 _SETTINGS = ("work", "number", "used", "frozen", "offer")  # of a request; earlier versions lack the last two
 _AWAY = (3, 4, 5, 8)
 """Flower's codes of errors for a request or reply that expired, a node that is offline, and an app that was killed."""
+_PAUSE = 1.0  # seconds between two looks for replies
 
 
 def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | None = None) -> Any:
@@ -173,11 +174,11 @@ class FlowerNodes:
         is online, the next round waits for one.
 
         Raises:
-          ValueError: if the app of a node fails, and no other node has answered when it was last asked.
+          ValueError: if the app of a node fails, or a node starts again with other rows.
         """
         flwr, ids = self._flwr, {client: self._ids[client] for client in requests if client in self._ids}
         new, online = set[int](), set[int]()
-        if (self._missing or not requests) and hasattr(self._grid, "get_node_ids"):  # some grids can only send
+        if self._missing or not requests:
             online = self._online(timeout)
             new = online - self.clients.keys()
             # Flower may let a message to a node that is offline wait for the whole timeout.
@@ -193,16 +194,10 @@ class FlowerNodes:
         answers = {client: _listed(good[node]["arrays"]) for client, node in ids.items() if node in good}
         self._missing = (self._missing | requests.keys()) - answers.keys()
         self._answering = (self._answering | answers.keys()) - self._missing
-        if not self._answering and (refusals := [failed[node] for node in ids.values() if node in failed]):
-            raise ValueError(
-                "no node could answer the server, so the run stops. The first node failed with this error: "
-                f"{refusals[0]}"
-            )
         for node, reason in failed.items():
-            what = f"{'a new node' if node in new else f'node {self.clients[node]}'} failed: {reason}"
-            tell(what)
             if node not in new:
-                messages.warn(messages.DoubtfulTraining, what)
+                raise ValueError(f"node {self.clients[node]} failed, so the run stops: {reason}")
+            tell(f"a new node failed: {reason}")
         return answers
 
     def _online(self, timeout: float) -> set[int]:
@@ -220,10 +215,25 @@ class FlowerNodes:
             self._flwr.Message(self._flwr.RecordDict(content), dst_node_id=node, message_type=kind, ttl=timeout)
             for node, (kind, content) in contents.items()
         ]
-        replies = list(self._grid.send_and_receive(sent, timeout=timeout)) if sent else []
+        replies = self._collected(sent, timeout) if sent else []
         good = {reply.metadata.src_node_id: reply.content for reply in replies if not reply.has_error()}
         errors = {reply.metadata.src_node_id: reply.error for reply in replies if reply.has_error()}
         return good, {node: error.reason for node, error in errors.items() if error.code not in _AWAY}
+
+    def _collected(self, sent: list[Any], timeout: float) -> list[Any]:
+        """Sends messages, and waits for the replies of the nodes that are online; Flower makes none for the others."""
+        pushed = zip(self._grid.push_messages(sent), sent, strict=True)
+        waiting = {name: one.metadata.dst_node_id for name, one in pushed if name}
+        replies, deadline = list[Any](), time.monotonic() + timeout
+        while waiting:
+            online = set(self._grid.get_node_ids())  # first, since a node may reply and then leave
+            replies += self._grid.pull_messages(list(waiting))
+            done = {reply.metadata.reply_to_message_id for reply in replies}
+            waiting = {name: node for name, node in waiting.items() if name not in done and node in online}
+            if time.monotonic() >= deadline:
+                break
+            time.sleep(_PAUSE * bool(waiting))
+        return replies
 
     def _meet(self, node: int, reply: Mapping[str, Any], online: set[int]) -> None:
         """Notes which client a node is, by its answer to a query."""
@@ -232,6 +242,11 @@ class FlowerNodes:
             self.clients[node] = None
             tell(f"a second node runs client {client}, and the server goes on with the first. Stop the second")
             return
+        if self._rows.get(client, reply["rows"]) != reply["rows"]:
+            raise ValueError(
+                f"node {client} has started again with {reply['rows']} rows instead of {self._rows[client]}. Restore "
+                "its data and resume the run, or begin a new run."
+            )
         if client in self._ids:
             tell(
                 f"node {client} has started again. If you did not restart it, two nodes have the same client number, "

@@ -91,8 +91,8 @@ class Node:
           params: the initial model.
           examples: the rows of this client, leaves [n, ...].
           client: its number, from 0 on.
-          check_frozen: whether to refuse a server whose frozen model differs from this node's, and to warn if other
-            matrices that the loss closes over do.
+          check_frozen: whether to refuse a server whose frozen model differs from this node's, or other matrices that
+            the loss closes over.
           fewest: the smallest number of updates, its own included, in a secure sum that this node joins. The `fewest`
             of the method's own sum holds in any case.
           budget: the `privacy.mechanism` that the method was made of, or the number of updates for which you have
@@ -340,14 +340,12 @@ class Node:
             of_node = one.frozen.text
         difference = _frozen.difference(frozen, of_node)
         if _frozen.differ_in_constants(frozen, of_node):
-            messages.warn(
-                messages.DoubtfulModel,
+            raise ValueError(
                 f"{who_is(self)}: a constant array of the model differs between this node and the server "
-                f"({difference})",
-                "If the array belongs to a frozen model, load the same model on both sides; if it is this node's own, "
-                "such as a whitening matrix, pass Node(check_frozen=False)",
+                f"({difference}). If the array belongs to a frozen model, load the same model on both sides; if it is "
+                "this node's own, such as a whitening matrix, pass Node(check_frozen=False)."
             )
-        elif difference:
+        if difference:
             raise ValueError(
                 f"{who_is(self)}: the server has another frozen model ({difference}). Use the same model, revision, "
                 "dtype, bits and alpha on both sides, or pass Node(check_frozen=False) if they are meant to differ."

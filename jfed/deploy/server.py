@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _tangents, _validate, messages, tree
+from jfed import _marks, _tangents, _validate, tree
 from jfed._cpu import _cores
 from jfed._training import _columns, _secrets
 from jfed.algorithms._builder._down import delivered
@@ -33,10 +33,11 @@ class Nodes(Protocol):
 
     A `Request` unpacks into `work, arrays, number, used`. A transport must also deliver its attributes `frozen` and
     `offer`, as pickle and `Request(*request, request.frozen)._replace(offer=request.offer)` do. Without the first, the
-    frozen model is not compared. Without the second, nodes compare no columns and no amounts of noise, compare other
-    settings only with a server of their own versions and device, and report no warnings.
+    frozen model is not compared. Without the second, nodes compare no columns and report no warnings, and a run is
+    refused if it has DP, or if its machines differ in versions or devices.
 
-    If a transport has `names`, a list for the clients 0, 1, ..., messages use these.
+    If a transport has `names`, a list for the clients 0, 1, ..., messages use these. If it has `needs_all = True`,
+    a round waits for every node that it asks, and ends with an error if one stays away.
     """
 
     def rows(self) -> Mapping[int, int]:
@@ -54,13 +55,12 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
     The server samples, averages and evaluates as in a simulation, with the same keys, so a deployed run gives the model
     of the simulated one. Messages travel as the uplink makes them. The memory of a client stays at its node, and so do
     personal models: the server has their first values only. Sample from `deploy.population`, or from a population of
-    all nodes' rows in the order of their clients: with any other, the windows of `availability.sliding` stay at each
-    node's first row, and a warning says so.
+    all nodes' rows in the order of their clients: with any other, the windows of `availability.sliding` are refused.
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
     stderr. It is False in the metric `"answered"`, [C], and its steps do not count. `"traffic"` has the uploads that
     the server asked for; `experiment.record` counts those that arrived. A node that has cost the timeout twice in a
-    row is asked only every few rounds, until it answers.
+    row is asked only every few rounds, until it answers. A node that refuses a request ends the run with its reason.
 
     A round without answers, or with too few for its secure sum, does not count: the server asks the missing nodes
     again, for up to `timeout` seconds, and then raises a `ValueError`. If other nodes than those sampled may still
@@ -253,11 +253,9 @@ def _start_at_nodes(
         if total == held and 0 <= start[slot] - first[i] <= rows[i] - size[slot]:
             within[slot] = start[slot] - first[i]
         else:
-            messages.warn(
-                messages.DoubtfulTraining,
-                "deploy.over: the rows that the sampler chose in the server's population do not match the nodes' data, "
-                "so each node trains on its first rows instead",
-                "Run the rounds on the population from deploy.population(nodes, examples)",
+            raise ValueError(
+                "deploy.over: the rows that the sampler chose in the server's population do not match the nodes' data. "
+                "Run the rounds on the population from deploy.population(nodes, examples)."
             )
     return within
 

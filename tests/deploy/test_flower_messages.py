@@ -17,8 +17,6 @@ import three_nodes as nodes  # noqa: E402
 
 sys.path.pop(0)
 
-OFFLINE = flwr.Error(5, "the node failed to report a heartbeat")  # as a SuperLink says it
-
 
 @pytest.fixture(autouse=True)
 def task(monkeypatch):
@@ -63,14 +61,19 @@ class Loop:
     def get_node_ids(self):
         return list(self.contexts.keys() - self.away)
 
-    def send_and_receive(self, messages, *, timeout=None):
-        self.sent = [(one.metadata.dst_node_id, one.metadata.message_type) for one in messages]
-        assert all(one.metadata.ttl == timeout for one in messages)  # later, no node works for this round
-        return [self.reply(one, one.metadata.dst_node_id) for one in messages]
+    def push_messages(self, messages):
+        self.sent, self.pushed = [(one.metadata.dst_node_id, one.metadata.message_type) for one in messages], {}
+        for i, one in enumerate(messages):
+            one.metadata.__dict__["_message_id"] = f"message {i}"
+            self.pushed[f"message {i}"] = one
+        return list(self.pushed)
+
+    def pull_messages(self, names):
+        """As in Flower 1.47, a node that is offline has no reply, and a second look would wait for it."""
+        asked = [self.pushed.pop(name) for name in names]
+        return [self.reply(one, node) for one in asked if (node := one.metadata.dst_node_id) not in self.away]
 
     def reply(self, message, node):
-        if node in self.away:
-            return flwr.Message(OFFLINE, reply_to=message)
         try:
             return self.app(message, self.contexts[node])
         except ValueError as error:
@@ -127,6 +130,14 @@ def test_nodes_that_are_offline_miss_their_rounds_and_come_back_under_any_id(cap
     assert "node 2 has started again" in capfd.readouterr().err
 
 
+def test_a_second_start_of_a_node_does_not_displace_the_first():
+    found = deploy.flower.nodes(grid := Loop(counting))
+    grid.away.add(102)
+    assert answers(found, 1, 2) == {1: 1}
+    grid.start(201, client=1)
+    assert [answers(found, 1, 2) for _ in range(2)] == [{1: 2}, {1: 3}]
+
+
 def test_rounds_wait_while_no_node_is_online(monkeypatch):
     found = deploy.flower.nodes(grid := Loop())
     grid.away |= {100, 101, 102}
@@ -144,7 +155,7 @@ def test_a_node_that_starts_again_remembers_what_is_in_a_file(kept, last, tmp_pa
     assert [answers(found, 1) for _ in range(3)] == [{}, {}, {1: last}]
 
 
-def test_an_app_that_fails_is_named_and_ends_the_run_if_no_other_node_has_answered(capfd):
+def test_an_app_that_fails_is_named_and_ends_the_run(capfd):
     def node_of(client):
         if client == 3:
             raise ValueError("no rows here")
@@ -158,9 +169,8 @@ def test_an_app_that_fails_is_named_and_ends_the_run_if_no_other_node_has_answer
     found = deploy.flower.nodes(grid := Loop(lambda client: one if client == 1 else node_of(client), (0, 1, 3)))
     of_server = [line for line in capfd.readouterr().err.splitlines() if "a new node failed" in line]
     assert "its app has raised a ValueError" in of_server[0] and "no rows here" not in of_server[0]
-    with pytest.warns(UserWarning, match="node 1 failed: build the same on both sides"):
-        assert answers(found, 0, 1) == {0: 0}
-        assert answers(found, 1) == {}
+    with pytest.raises(ValueError, match="node 1 failed, so the run stops: build the same on both sides"):
+        answers(found, 0, 1)
     with pytest.raises(ValueError, match="build the same on both sides"):
         answers(deploy.flower.FlowerNodes(grid, {1: 101}, {1: 1}), 1)
     assert grid.sent == [(101, "train")]  # the node without rows is not asked again

@@ -222,7 +222,10 @@ def test_a_node_holds_its_budget_whatever_the_round_asks(round, match):
 def test_the_noise_of_a_node_is_its_secret_and_its_loss_stays_there():
     make = functools.partial(fedavg, privacy.private_examples(WORK, clip=1.0, noise=1.0, batch_size=4))
     expected, _ = trained(make(client_map=clients.lanes(1)), rounds=1)
-    known, _ = deployed(make, deploy.here(make, PARAMS, POPULATION, simulated_noise=True), rounds=1)
+    known, _ = trained(
+        make(client_map=deploy.over(deploy.here(make, PARAMS, POPULATION, simulated_noise=True), simulated_noise=True)),
+        rounds=1,
+    )
     secret, log = deployed(make, deploy.here(make, PARAMS, POPULATION, budget=1), rounds=1)
     close(known.params, expected.params)
     assert np.abs(secret.params["head"]["b"] - expected.params["head"]["b"]).max() > 1e-3

@@ -13,7 +13,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from jfed import core, data, deploy, messages
+from jfed import core, data, deploy
 from jfed._distributed import _transport
 from jfed.deploy import _connections, _memory, _terms, _wire, _works
 
@@ -183,7 +183,7 @@ def test_a_node_of_another_method_ends_the_round_and_itself(door):
     assert ended()
 
 
-def test_a_node_that_stops_later_leaves_the_run_to_the_others(door):
+def test_a_node_that_refuses_later_ends_the_run_although_others_answer(door):
     address, there = door
 
     def refuse(request):
@@ -193,8 +193,9 @@ def test_a_node_that_stops_later_leaves_the_run_to_the_others(door):
     beside(deploy.run_node, Fake(0), address, authkey=nodes.AUTHKEY)
     others = appeared(there)
     others.wait_for(2, 30)
-    with pytest.warns(messages.DoubtfulTraining, match="has left the run: its privacy budget is spent"):
-        assert [list(others.exchange({i: asked(t + 1, 1.0)}, 30)) for t, i in enumerate((0, 1, 0))] == [[0], [], [0]]
+    assert list(others.exchange({0: asked(1, 1.0)}, 30)) == [0]
+    with pytest.raises(ValueError, match="its privacy budget is spent"):
+        others.exchange(dict.fromkeys((0, 1), asked(2, 1.0)), 30)
     assert ended()
 
 
@@ -232,6 +233,14 @@ def test_a_second_start_takes_the_place_of_a_node_that_has_died_with_unread_mess
         beside(deploy.run_node, Fake(0), address, authkey=nodes.AUTHKEY)
         assert others._members.changed.wait_for(lambda: others._members.lines.get(0, dead) is not dead, 30)
     assert others.exchange({0: asked(1, 1.0)}, 30)[0][0].tolist() == [2.0]
+
+
+def test_a_node_that_has_trained_does_not_come_back_with_other_rows(door):
+    address, there = door
+    with _transport.join("a test", address, nodes.AUTHKEY, 30, (0, 9, _wire.PROTOCOL)) as line:
+        beside(lambda: line.post(_transport.ANSWER, line.receive().number, payload=_transport.packed([])))
+        assert appeared(there).exchange({0: asked(1, 1.0)}, 30) == {0: []}
+    assert refused("has 10 rows, and had 9", Fake(0), address)()
 
 
 def test_a_wrong_key_is_refused_on_both_sides(capfd):

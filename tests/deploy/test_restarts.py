@@ -118,12 +118,17 @@ def test_a_run_resumes_with_nodes_that_are_down_and_notices_other_rows(tmp_path)
     *_, (_, model) = rows
     np.testing.assert_allclose(model, 2 * UPDATES[:4].mean(0), atol=1e-7)
     fewer = deploy.Here([first.alike(ROWS[0], client=0, rows=1), *sites[1:]])
-    with pytest.warns(messages.RunChanged, match="node 0 has 1 rows, and had 2"):
+    with pytest.raises(ValueError, match="node 0 has 1 rows, and had 2"):
         list(recorded(tmp_path / "run", fedavg(), fewer, rounds=3))
     nodes = deploy.Here(sites[2:])
     rows = recorded(tmp_path / "run", fedavg(), nodes, rounds=4)
     nodes.__init__([first.alike(ROWS[1], client=1, rows=1)])
     with pytest.raises(ValueError, match="node 1: it has 1 rows, but the run expects 2"):
+        list(rows)
+    nodes = deploy.Here(sites)
+    rows = recorded(tmp_path / "lost", fedavg(), nodes, rounds=2)
+    nodes.__init__(sites[:3])
+    with pytest.raises(ValueError, match="node 3 answered in no round"):
         list(rows)
     nodes = deploy.Here(sites[:2])
     rows = recorded(tmp_path / "new", fedavg(), nodes, rounds=1)

@@ -10,7 +10,7 @@ import problem
 import pytest
 from deploy.linear import CLIENTS, KEY, PARAMS, ROWS, SAMPLER, SIZES, UPDATES, WORK, Watched, fedavg, trained
 
-from jfed import algorithms, compress, deploy, messages, privacy, run, sampling, systems
+from jfed import algorithms, compress, deploy, privacy, run, sampling, systems
 from jfed._training._summands import OnGrid
 from jfed.clients import vectorised
 from jfed.deploy import _words, _works
@@ -220,7 +220,7 @@ def test_methods_with_further_messages_or_states_train_as_in_a_simulation(name, 
 
 @pytest.mark.slow
 def test_sums_that_nodes_cannot_hide_say_so():
-    with pytest.warns(messages.NoPrivacyGuarantee, match="without masks"):
+    with pytest.raises(ValueError, match="without masks"):
         algorithms.fedbuff(
             WORK,
             buffer=3,

@@ -13,6 +13,7 @@ from helpers.cases import cases
 
 from jfed import deploy, experiment, messages, report
 from jfed.__main__ import main
+from jfed.deploy._masking import MASK
 from jfed.experiment import kept, registry
 from jfed.experiment._study import agreement, wire
 
@@ -45,14 +46,13 @@ def model_in(folder):
 
 
 def assert_equal_runs(simulated, deployed):
-    """All columns are equal, except the AUC of the pooled predictions; sites test no global model beside their own."""
+    """Every column of one name has one value, apart from times."""
     for label in [cell.method for cell in simulated.cells]:
         curves, found = simulated[label], deployed[label]
-        names = [name for name in curves if any(word in name for word in ("accuracy", "loss", "mse", "auc/", "bytes"))]
-        names = [name for name in names if not name.startswith("global_")]
-        assert len(names) > 6
+        names = [name for name in curves if name in found and "seconds" not in name]
+        assert len(names) > 12 and "loss" in names
         for name in names:
-            np.testing.assert_allclose(found[name], curves[name], rtol=1e-5, atol=1e-6, err_msg=name)
+            np.testing.assert_allclose(found[name], curves[name], rtol=1e-5, atol=1e-5, err_msg=name)
 
 
 ROUNDS = Path(__file__).parents[1] / "helpers" / "study_rounds.py"
@@ -61,7 +61,10 @@ STUDIES = {
     "plain": {"sites": studies.SITES},
     "several runs": {"methods": ["scaffold", "fedprox:mu=0.1"], "seeds": 2, "cohort": 1, "model": "mlp:4"},
     "personal models": {"methods": ["ditto", "fedper", "perfedavg"], "model": "mlp:4"},
-    "amounts": {"label": "age", "task": "regression", "metric": None},
+    "amounts": {"label": "age", "task": "regression", "metric": None, "metrics": ["r2", "mae"]},
+    "other metrics": {"metric": "f1", "metrics": ["mcc", "balanced_accuracy", "average_precision"], "seeds": 2},
+    "several classes": {"label": "cp", "metrics": ["f1", "f1_weighted", "auc_ovo", "auc_micro", "top5_accuracy"]},
+    "rare words": {},
     "whole numbers as classes": {"label": "stage", "task": "classification", "metric": None},
     "patience": {"patience": 1, "every": 1, "rounds": 6, "learning_rate": 0.5},
     "compression": {"uplink": "top_k:0.3+error_feedback", "downlink": "quantize:8"},
@@ -75,12 +78,16 @@ STUDIES = {
 
 
 @pytest.mark.parametrize("kind", cases("amounts", further=[kind for kind in STUDIES if kind != "amounts"]))
-@pytest.mark.filterwarnings("ignore:.*'switzerland' has no auc")  # on its few validation rows
 def test_the_sites_train_test_and_keep_the_model_of_the_simulation(kind, folder):
     for site in studies.SITES:
         if kind == "whole numbers as classes":
             table = pd.read_csv(f"{site}.csv", sep=None, engine="python")
             table.assign(stage=10 * (table.age // 50) + (table.disease == "yes")).to_csv(f"{site}.csv", index=False)
+        if kind == "rare words":  # of which one is common at one site
+            table = pd.read_csv(f"{site}.csv", sep=None, engine="python")
+            wards = ["eye"] * (2 if site == "hungary" else 20) + [f"of {site}"] * 3 + [None] * 9
+            table["ward"] = wards + ["general"] * (len(table) - len(wards))
+            table.assign(name=[f"{site} {i}a" for i in table.index]).to_csv(f"{site}.csv", index=False)
         header, *rows = (folder / f"{site}.csv").read_text().splitlines(True)
         (folder / f"{site}_test.csv").write_text("".join([header, *rows[::3]]))
     if kind == "a kept model":  # whose columns have another order than those of any site
@@ -102,7 +109,11 @@ def test_the_sites_train_test_and_keep_the_model_of_the_simulation(kind, folder)
     if "personal" in kind:
         with pytest.raises(ValueError, match="no model of this client"):
             experiment.load_model("deployed", label, client=0)
+    if kind in ("amounts", "other metrics", "several classes"):
+        assert {"amounts": "r2"}.get(kind, "f1") in deployed[label]
     if kind == "plain":
+        assert "auc" not in deployed[label] and deployed.metric == "estimated_auc"
+        np.testing.assert_allclose(deployed[label]["estimated_auc"], simulated[label]["auc"], atol=0.02)
         own = json.loads((folder / "sites/switzerland/scores.json").read_text())
         assert own["auc"] == pytest.approx(simulated.final(label, metric="auc/switzerland")[0], abs=1e-6)
 
@@ -311,7 +322,7 @@ def test_server_and_sites_that_restart_end_with_the_model_of_the_simulation(fold
 def test_a_site_that_is_away_at_the_end_gets_its_model_when_the_commands_run_again(folder):
     study = studies.write_study(folder, rounds=1)
     nodes = Tapped(studies.sites_of(study, folder / "sites"), lambda client, one: one.work == wire.KEEP and client == 3)
-    with pytest.warns(messages.DoubtfulTraining, match="site 'va' did not answer, so it has no final model"):
+    with pytest.warns(messages.Notice, match="site 'va' did not answer, so it has no final model"):
         studies.deployed(study, "out", nodes, timeout=1)
     rows = report.rows("out/fedavg")
     assert not (folder / "sites/va" / kept.FILE).exists()
@@ -328,18 +339,32 @@ def test_a_round_in_python_spends_the_budget_of_a_private_study(folder):
     assert 7.9 < result.final(result.cells[0].method, metric="epsilon")[0] <= 8
 
 
+@pytest.mark.parametrize(
+    ("work", "options"),
+    cases(("round", {}), further=[("round", {"secure_sum": 2}), (MASK, {"secure_sum": 2}), (wire.TEST, {})]),
+)
+def test_a_study_waits_for_a_lost_site_then_ends_and_resumes_to_the_simulations_result(work, options, folder):
+    def is_away(client, request):
+        is_asked = request.work == work or (work == "round" and " " not in request.work)
+        asked.extend([request] * (client == 0 and is_asked))
+        return client == 0 and is_asked and (len(asked) == 1 or len(asked) > 2)
+
+    study, asked = studies.write_study(folder, sites=studies.SITES[1:], rounds=2, every=1, **options), []
+    with pytest.raises(ValueError, match="'?hungary'?"):
+        studies.deployed(study, "out", Tapped(studies.sites_of(study, folder / "sites"), is_away), timeout=1)
+    assert len(asked) > 3
+    deployed = studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
+    assert_equal_runs(studies.simulated(study, "simulated"), deployed)
+
+
 @pytest.mark.slow
-def test_the_folder_names_a_site_that_missed_rounds_or_has_one_class(folder):
-    table = pd.read_csv(folder / "va.csv")
-    table[table.disease == "yes"].to_csv(folder / "va.csv", index=False)
-    study = studies.write_study(folder, sites=["hungary", "va"])
-    nodes = Tapped(studies.sites_of(study, folder / "sites"), lambda client, one: client == 0 and one.round == 1)
-    with pytest.warns(messages.ResultInDoubt):
-        result = studies.deployed(study, "out", nodes)
-    kept_warnings = "".join(file.read_text() for file in (folder / "out").rglob("jfed_warnings.json"))
-    assert "site 'hungary' missed some rounds" in kept_warnings and "'va' missed" not in kept_warnings
-    assert "site 'va' has no auc, since it has too few classes" in kept_warnings
-    assert "all are sampled" in result.description and "no value" in str(result)
+def test_a_study_that_an_earlier_version_has_encoded_does_not_go_on(folder):
+    study = studies.write_study(folder, sites=TWO, rounds=1)
+    studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
+    file = folder / "out/study.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 1}))
+    with pytest.raises(ValueError, match="fitted this study's encoding to its test rows too"):
+        studies.deployed(study, "out", [])
 
 
 @pytest.mark.slow
@@ -347,10 +372,10 @@ def test_a_site_that_returns_with_another_table_is_checked_as_a_new_one(folder):
     study = studies.write_study(folder, sites=["hungary", "va"], rounds=1)
     studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
     pd.read_csv("va.csv")[::-1].to_csv("va.csv", index=False)
-    with pytest.warns(messages.DoubtfulTraining, match="site 'va': its rows or their order have changed"):
+    with pytest.raises(ValueError, match="site 'va': its rows or their order have changed"):
         studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))
     with pytest.raises(ValueError, match="the study began with another leave_out"):
         studies.deployed(study, "out", [], leave_out=["age"])
     pd.read_csv("va.csv")[:-1].to_csv("va.csv", index=False)
-    with pytest.warns(messages.DoubtfulTraining, match="site 'va': the study began with 200 rows"):
+    with pytest.raises(ValueError, match="site 'va': the study began with 200 rows"):
         studies.deployed(study, "out", studies.sites_of(study, folder / "sites"))

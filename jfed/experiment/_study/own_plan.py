@@ -16,9 +16,15 @@ from jfed.experiment._study import agreement, states, terms
 from jfed.experiment._study.agreement import Agreement
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.evaluation import Evaluation
+from jfed.experiment._workloads.host_metrics import Scored
 from jfed.experiment.cell import Cell, Made
 from jfed.experiment.comparing import compare
 from jfed.experiment.folder._target import Target
+from jfed.metrics.named import Metric
+from jfed.metrics.predictions import Predictions
+
+KEEPS = "kept predictions"
+"""The name of the metric that `Plan.scored` adds."""
 
 
 class Plan:
@@ -29,6 +35,7 @@ class Plan:
     def __init__(self, agreed: Agreement, arguments: Values):
         """Plans, and reads no data."""
         self.agreement, self.cells, self.seeds = agreed, list[Cell](), 0
+        self.predictions: Predictions | None = None  # of the last evaluation, if it has metrics of the host
         own = {name: x for name, x in arguments.items() if name not in terms.OF_SERVER}
         compare(**own, listen=self, out=Target(None, only_plans=True))  # type: ignore[arg-type]
 
@@ -41,7 +48,20 @@ class Plan:
         terms.check_runs(cells, seeds)
         self.cells, self.seeds = list(cells), seeds
 
-    def evaluation(self, algorithm: Algorithm, simulated: Evaluation) -> Evaluation:
+    def scored(self, scored: Scored) -> Scored:
+        """Adds a metric that only keeps the predictions, from which the site computes what its server pools."""
+
+        def keep(found: Predictions) -> float:
+            self.predictions = found
+            return 0.0
+
+        return (
+            scored._replace(metrics={**scored.metrics, KEEPS: Metric(keep, "outputs", None, "")})
+            if scored.metrics
+            else scored
+        )
+
+    def evaluation(self, algorithm: Algorithm, simulated: Evaluation, scored: Scored) -> Evaluation:
         """A site evaluates as a simulation does."""
         return simulated
 

@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, deploy, messages
+from jfed import deploy, messages
 from jfed._jax.programs import is_compiling
 from jfed._storage import _files, _formats
 from jfed.core import Algorithm, Population, Tree
@@ -23,8 +23,10 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, first_exchange, states, terms, wire
 from jfed.experiment._study.agreement import Agreement
 from jfed.experiment._study.wire import Json
+from jfed.experiment._workloads import pooling
 from jfed.experiment._workloads.data.record import Data
 from jfed.experiment._workloads.evaluation import Evaluation, Means, with_root
+from jfed.experiment._workloads.host_metrics import Scored
 from jfed.experiment.cell import Cell
 from jfed.report._cells import seed_folder
 
@@ -40,9 +42,11 @@ class Sites:
       agreement: once `data` has been called.
       names: of clients 0, 1, ...
       client_map: lets the sites train.
+      needs_all: tells `deploy.over` that no round goes on without a site that it has asked.
     """
 
     agreement: Agreement
+    needs_all = True
 
     def __init__(
         self,
@@ -56,7 +60,7 @@ class Sites:
         self._nodes, self.names, self._file, self._timeout = nodes, names, folder / FILE, timeout
         self._declared = declared
         self._header: Json = {}  # of the present run
-        self._absent: set[int] = set()  # that have not come within the timeout, and are not waited for again
+        self._without_model = set[int]()  # the sites that have not come for a final model, and get no further one
         self.client_map = deploy.over(self, timeout=timeout)  # type: ignore[arg-type]
 
     def data(self, options: Values) -> Data:
@@ -85,19 +89,10 @@ class Sites:
         terms.check_methods(cells)
 
     def begin(self, cell: Cell, seed: int, placeholders: Population) -> Population:
-        """Announces a run, and returns the population to train on, which has sizes and no rows.
-
-        A study begins with all its sites. Later it goes on without those that refuse or stay away.
-        """
+        """Announces a run, and returns the population to train on, which has sizes and no rows."""
         self._header = self._header_of(cell, seed)
-        if self._file.exists():
-            answers = self._gathered(wire.PREPARE, self._header, [])
-            self._warn_of_absent(
-                answers, "the study trains without this site until it is back", "Run `jfed site` on that site's machine"
-            )
-            self._check_scores(cell, answers)
-        else:
-            self._check_scores(cell, dict(enumerate(self._ask_all(wire.PREPARE, self._header))))
+        self._check_scores(cell, self._ask_all(wire.PREPARE, self._header))
+        if not self._file.exists():
             _files.write(self._file, wire.packed(self.agreement.as_json()).tobytes())
         examples = jax.tree.map(lambda x: x[:0], placeholders.examples)
         return Population(examples, 0 * placeholders.start, placeholders.size)
@@ -109,29 +104,43 @@ class Sites:
             {i: one._replace(arrays=[header, *one.arrays]) for i, one in requests.items()}, timeout
         )
 
-    def evaluation(self, algorithm: Algorithm, simulated: Evaluation) -> Evaluation:
+    def scored(self, scored: Scored) -> Scored:
+        """The metrics of the host that the server computes on placeholders."""
+        return scored
+
+    def evaluation(self, algorithm: Algorithm, simulated: Evaluation, scored: Scored) -> Evaluation:
         """The evaluation that asks the sites. The checks of a cell get the simulated one."""
         by_client, places, metrics = simulated.by_client, list[int](), list[str]()
-        last: list[Any] = [None, None, None]  # the state, the part and the scores that were asked for last
+        last: list[Any] = [None, None, None]  # the state, the part and the answers that were asked for last
         assert by_client is not None
 
-        def of_sites(state: Tree, part: Population, population: Population) -> Means:
+        def answers_to(state: Tree, part: Population, population: Population) -> list[Json]:
             def test(state: Tree) -> Means:
                 return by_client(state, part, population)
 
-            if self._only_checks():
-                return test(state)
             if not metrics:
                 places.extend(states.places_tested(algorithm, test, state))
                 metrics.extend(test(state) if states.is_personal_in_python(algorithm) else jax.eval_shape(test, state))
             if last[0] is not state or last[1] is not part:
-                last[:] = state, part, self._scores(algorithm, state, places, part, metrics)
+                header = {"part": agreement.name_of(part)}
+                last[:] = state, part, self._with_state(wire.TEST, header, algorithm, state, places)
             return last[2]
+
+        def of_sites(state: Tree, part: Population, population: Population) -> Any:
+            """Each metric at each site, [N]; NaN where a site keeps its scores to itself."""
+            if self._only_checks():
+                return by_client(state, part, population)
+            scores = [own.get("scores", {}) for own in answers_to(state, part, population)]
+            return {name: np.array([own.get(name, np.nan) for own in scores], float) for name in metrics}
 
         def means(state: Tree, part: Population, population: Population) -> Means:
             if self._only_checks():
-                return simulated.means(state, part, population)
-            return with_root(_over_sites(of_sites(state, part, population), np.asarray(part.size)))
+                results = simulated.means(state, part, population)
+                return {name: x for name, x in results.items() if pooling.column_of(scored, name) == name}
+            answers, each = answers_to(state, part, population), of_sites(state, part, population)
+            rows = np.array([own.get("rows", 0) for own in answers])
+            together: Any = pooling.pooled(scored, each, [own.get("statistics", {}) for own in answers], rows)
+            return with_root(together)
 
         return Evaluation(simulated.tested, means, of_sites)
 
@@ -139,32 +148,30 @@ class Sites:
         """Lets each site keep its personal model of a state, which the server cannot make."""
         assert algorithm.personal is not None
         places = states.places_tested(algorithm, functools.partial(_of_first_client, algorithm.personal), state)
-        answers = self._with_state(wire.KEEP, {}, algorithm, state, places)
-        self._warn_of_absent(
-            answers,
-            "it has not saved its personal model of the round that the table reports",
-            "To get that model, run the study again with another `out` while the site is connected",
-        )
+        self._with_state(wire.KEEP, {}, algorithm, state, places)
 
     def deliver(self, cell: Cell, folder: Path, seeds: int) -> None:
         """Sends the global model of each run in the folder of a cell to all sites, unless they keep personal ones."""
         for seed in range(seeds if cell.made().algorithm.personal is None else 0):
             arrays = kept.read_global(seed_folder(folder, seed) / kept.FILE)
-            header = self._header_of(cell, seed) | {"paths": list(arrays)}
-            answers = self._gathered(wire.KEEP, header, [np.asarray(x) for x in arrays.values()])
-            self._warn_of_absent(
-                answers,
-                "it has no final model",
-                "To deliver the model, run the same `jfed compare` and `jfed site` commands again",
-            )
+            header = wire.packed(self._header_of(cell, seed) | {"paths": list(arrays)})
+            asked = [i for i in range(len(self.names)) if i not in self._without_model]
+            answers = self._waited_for(wire.KEEP, dict.fromkeys(asked, [header, *map(np.asarray, arrays.values())]))
+            for client in sorted({*asked} - answers.keys()):
+                self._without_model.add(client)
+                messages.warn(
+                    messages.Notice,
+                    f"compare(listen=...): site {self.names[client]!r} did not answer, so it has no final model",
+                    "To deliver the model, run the same `jfed compare` and `jfed site` commands again",
+                )
 
     def _only_checks(self) -> bool:
         """Whether an evaluation is traced, or called before any run, as that of a round in Python is."""
         return is_compiling() or not self._header
 
-    def _check_scores(self, cell: Cell, answers: Mapping[int, Json]) -> None:
+    def _check_scores(self, cell: Cell, answers: Sequence[Json]) -> None:
         """Names the sites that keep their scores, and refuses a run that would choose its round without any."""
-        private = [self.names[i] for i, answer in sorted(answers.items()) if answer.get("shares_scores") is False]
+        private = [self.names[i] for i, answer in enumerate(answers) if answer.get("shares_scores") is False]
         if private == self.names and (cell.stop or cell.clients.validate):
             raise ValueError(
                 "compare(listen=...): all sites run with --private-scores, so the server has no scores by which to "
@@ -215,86 +222,38 @@ class Sites:
             )
         return stored
 
-    def _scores(
-        self, algorithm: Algorithm, state: Tree, places: list[int], part: Population, metrics: list[str]
-    ) -> Means:
-        """Each metric at each site, [N]; NaN where a site is absent or keeps its scores to itself."""
-        answers = self._with_state(wire.TEST, {"part": agreement.name_of(part)}, algorithm, state, places)
-        self._warn_of_absent(
-            answers,
-            "one evaluation lacks this site's scores",
-            "The means of different rounds then cover different sites, so compare rounds by each site's own column",
-        )
-        self._warn_of_missed_rounds()
-        for client, own in answers.items():
-            if own and (undefined := [name for name in metrics if np.isnan(own.get(name, 0.0))]):
-                self._warn_of_undefined(client, undefined, is_empty=not part.size[client])
-        of_sites = [answers.get(client, {}) for client in range(len(self.names))]
-        scores: Any = {name: np.array([own.get(name, np.nan) for own in of_sites], float) for name in metrics}
-        return scores
-
-    def _with_state(
-        self, work: str, header: Json, algorithm: Algorithm, state: Tree, places: list[int]
-    ) -> dict[int, Json]:
-        """Asks each site once, with its part of some leaves of a state."""
+    def _with_state(self, work: str, header: Json, algorithm: Algorithm, state: Tree, places: list[int]) -> list[Json]:
+        """Asks each site with its part of some leaves of a state."""
         first = wire.packed(self._header | header | {"places": places})
         parts = [states.for_site(algorithm, state, places, i) for i in range(len(self.names))]
-        return self._answers(work, {i: [first, *own] for i, own in enumerate(parts)})
+        return self._of_all(work, {i: [first, *own] for i, own in enumerate(parts)})
 
     def _ask_all(self, work: str, header: Json) -> list[Json]:
+        return self._of_all(work, dict.fromkeys(range(len(self.names)), [wire.packed(header)]))
+
+    def _of_all(self, work: str, arrays: Mapping[int, list[np.ndarray]]) -> list[Json]:
         """The answers of all sites; raises a `ValueError` if one refuses or does not come."""
-        answers = self._waited_for(work, header, [])
-        if refusals := self._dismissed(answers):
-            others = f" {len(refusals) - 1} more of the sites refused too; their own logs say why." * (
-                len(refusals) > 1
-            )
-            raise ValueError(refusals[0] + others)
+        answers = self._waited_for(work, arrays)
         if absent := [name for i, name in enumerate(self.names) if i not in answers]:
             raise ValueError(
-                f"compare(listen=...): {_listed(absent)} did not join within {self._timeout:g} seconds. Run `jfed "
-                "site` at each missing site, or raise `timeout`."
+                f"compare(listen=...): {_listed(absent)} did not answer within {self._timeout:g} seconds, and a study "
+                "needs all its sites. Run `jfed site` there and this command again, or raise `timeout`."
             )
         return [answers[i] for i in range(len(self.names))]
 
-    def _gathered(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
-        """The answers of the sites that come in time, with a warning for each that refuses."""
-        answers = self._waited_for(work, header, arrays)
-        for refusal in self._dismissed(answers):
-            messages.warn(messages.DoubtfulTraining, refusal.rstrip("."), "The study goes on without this site")
-        return answers
-
-    def _warn_of_absent(self, answers: Mapping[int, Json], result: str, fix: str) -> None:
-        for client, name in enumerate(self.names):
-            if client not in answers:
-                what = f"compare(listen=...): site {name!r} did not answer, so {result}"
-                messages.warn(messages.DoubtfulTraining, what, fix)
-
-    def _warn_of_missed_rounds(self) -> None:
-        """Names each site without which a round of this run has trained, since nothing else in the folder does."""
-        nodes: Any = _marks.of(self.client_map).nodes
-        for client in sorted(nodes.session.asker.passed_over):
-            what = f"compare(listen=...): site {self.names[client]!r} missed some rounds, which ran without its data"
-            messages.warn(
-                messages.DoubtfulTraining, what, "The column `reports` shows how many sites answered in each round"
-            )
-
-    def _warn_of_undefined(self, client: int, metrics: list[str], *, is_empty: bool) -> None:
-        """Says why a site has no score, unless its model has diverged, which the table says."""
-        if is_empty or "loss" not in metrics:
-            why = "no rows" if is_empty else "too few classes among its rows"
-            what = f"compare(listen=...): site {self.names[client]!r} has no {metrics[0]}, since it has {why} to score"
-            messages.warn(messages.DoubtfulData, what, "The mean of this metric over the sites leaves this site out")
-
-    def _waited_for(self, work: str, header: Json, arrays: list[np.ndarray]) -> dict[int, Json]:
-        """Asks until all sites have answered, one has refused before the study has begun, or the time is up."""
+    def _waited_for(self, work: str, arrays: Mapping[int, list[np.ndarray]]) -> dict[int, Json]:
+        """Asks some sites until all have answered or the time is up; raises a `ValueError` if one refuses."""
         answers, deadline, shown = dict[int, Json](), time.monotonic() + self._timeout, set[int]()
-        left = set(range(len(self.names)))
+        left = set(arrays)
         while True:
-            answers |= self._ask(work, header, left, arrays)
+            answers |= self._answers(work, {i: arrays[i] for i in sorted(left)})
             left -= answers.keys()
-            is_refused = not self._file.exists() and any("refused" in answer for answer in answers.values())
-            if left <= self._absent or is_refused or time.monotonic() > deadline:
-                self._absent = left
+            if refusals := self._dismissed(answers):
+                first, *others = refusals
+                raise ValueError(
+                    first + f" {len(others)} more of the sites refused too; their own logs say why." * bool(others)
+                )
+            if not left or time.monotonic() > deadline:
                 return answers
             if left != shown:
                 messages.note(f"waiting for {_listed([self.names[i] for i in sorted(left)])}")
@@ -311,8 +270,8 @@ class Sites:
                 continue
         return list(refusals.values())
 
-    def _ask(self, work: str, header: Json, clients: Any, arrays: Sequence[np.ndarray] = ()) -> dict[int, Json]:
-        return self._answers(work, dict.fromkeys(clients, [wire.packed(header), *arrays]))
+    def _ask(self, work: str, header: Json, clients: Any) -> dict[int, Json]:
+        return self._answers(work, dict.fromkeys(clients, [wire.packed(header)]))
 
     def _answers(self, work: str, arrays: Mapping[int, list[np.ndarray]]) -> dict[int, Json]:
         requests = {i: bounded(Request(work, own, 0, -1), wire.MOST_BYTES) for i, own in arrays.items()}
@@ -323,18 +282,6 @@ class Sites:
 
 def _of_first_client(personal: Callable, state: Tree) -> Tree:
     return personal(state, 0)
-
-
-def _over_sites(each: Mapping[str, Any], sizes: np.ndarray) -> dict[str, Any]:
-    """The mean of each metric over the sites that have it, weighted by their examples, [N]."""
-    has_told = np.any([~np.isnan(x) for x in each.values()], 0)
-    if not has_told.any():  # a loss of NaN would mean divergence
-        return {name: np.nan for name in each if name != "loss"}
-    means = {}
-    for name, values in each.items():
-        counts = has_told if name == "loss" else ~np.isnan(values)  # AUC needs both classes at a site
-        means[name] = np.average(values[counts], weights=sizes[counts]) if counts.any() else np.nan
-    return means
 
 
 def _listed(names: Sequence[str]) -> str:

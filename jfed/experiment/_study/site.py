@@ -15,6 +15,7 @@ import numpy as np
 from jfed import data, deploy, messages
 from jfed._distributed._transport import most_bytes
 from jfed._storage import _files
+from jfed._training._labels import NO_LABEL
 from jfed.core import Tree
 from jfed.data._tables import _cells, _sites
 from jfed.data.table import Rules
@@ -24,8 +25,9 @@ from jfed.experiment import _described, kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, first_exchange, terms, wire
 from jfed.experiment._study.agreement import Agreement
-from jfed.experiment._study.own_plan import Plan, Run
+from jfed.experiment._study.own_plan import KEEPS, Plan, Run
 from jfed.experiment._study.wire import Json
+from jfed.experiment._workloads import pooling
 from jfed.experiment._workloads.evaluation import with_root
 from jfed.experiment.cell import initial
 from jfed.experiment.folder import _folder
@@ -165,16 +167,26 @@ class Site:
                 f"site {self.name!r}: the server and this site disagree on which rows are held out for testing. "
                 "Install the same versions of jfed and numpy on all machines."
             )
+        assert self._plan is not None
+        self._plan.predictions, scored = None, run.cell.workload.scored
         with self.compiling():
             state = run.state(header["places"], arrays)
             tests = run.tests._replace(main=run.own(parts[part]))
             each = run.made.evaluation.by_client(state, tests, run.own(run.population))  # type: ignore[misc]
-        scores = {name: float(values[self.client]) for name, values in each.items()}
+        scores = {name: float(values[self.client]) for name, values in each.items() if name != KEEPS}
         if part == "test":
-            self.scores[run.title] = {name: float(x) for name, x in with_root(scores).items()}  # type: ignore[arg-type]
+            stand_ins = {column for name in scores if (column := pooling.column_of(scored, name)) != name}
+            own: Any = {name: x for name, x in scores.items() if name not in stand_ins}
+            self.scores[run.title] = {name: float(x) for name, x in with_root(own).items()}
             plain = {name: x if math.isfinite(x) else None for name, x in self.scores[run.title].items()}
             _files.write(run.folder / "scores.json", json.dumps(plain))
-        return scores if self._shares_scores else {}
+        if not self._shares_scores:
+            return {}
+        labels, found = run.examples["y"][agreement.rows_of(parts[part], self.client)], self._plan.predictions
+        rows = len(labels) if self._plan.agreement.task == "regression" else int(np.sum(labels != NO_LABEL))
+        return {"scores": scores, "rows": rows} | (
+            {"statistics": pooling.statistics(scored.metrics, found)} if found else {}
+        )
 
     def _kept(self, header: Json, arrays: list[np.ndarray]) -> Json:
         run = self._joined(header)

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jfed import _validate, messages
 from jfed.core import Population, Tree
 from jfed.data._parts import rows_of
 from jfed.experiment import _by_name, _spelling, registry
@@ -65,10 +66,15 @@ def with_rules_of_training(request: Request, clients_of: Any) -> Request:
     assert source.rules is not None
     at_clients, _ = server_data.held_out(request)
     clients = clients_of(at_clients)
-    if not (source.is_split or holds_out(clients, request)):
+    is_study = source.has_site_files and clients.train is source.train and isinstance(source.train, Population)
+    is_study = is_study and not (source.is_split or _hides_clients(request)) and source.window is None
+    if not (source.is_split or holds_out(clients, request) or is_study):
         return request
     x = np.asarray(trained_on(clients, at_clients)["x"])
-    refit = refitting.of_rows(x, source.rules, keeps_features=_has_fixed_inputs(request))
+    sites = rows_of(clients._domains(0)[0]).owner if is_study else None
+    refit = refitting.of_rows(x, source.rules, keeps_features=_has_fixed_inputs(request), sites=sites)
+    if is_study:
+        _note_rare_words(request, x, refit)
 
     def changed(part: Any) -> Any:
         """Cells with the same rules share the result."""
@@ -85,6 +91,18 @@ def with_rules_of_training(request: Request, clients_of: Any) -> Request:
     return request._replace(
         options=options | parts, data=source._replace(feature_names=encoding.features_of(refit.rules))
     )
+
+
+def _note_rare_words(request: Request, x: np.ndarray, refit: refitting.Refit) -> None:
+    """Names the columns of which training rows have words that count as missing."""
+    assert request.data.rules is not None
+    features = encoding.features_of(request.data.rules)
+    if rare := dict.fromkeys(features[i].partition("=")[0] for i in refit.dropped if x[:, i].any()):
+        text = (
+            f"The rare words of the columns {_validate.shown(list(rare))} count as missing, since the sites of a "
+            "deployed study would not share them. To declare all categories, give public_data=FILE."
+        )
+        request.memo.once(("rare words", text), lambda: messages.note(text))
 
 
 def _hides_clients(request: Request) -> bool:

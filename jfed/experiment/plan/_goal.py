@@ -6,7 +6,7 @@ from typing import Any
 from jfed import declare, messages
 from jfed.experiment import protocols
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads import host_metrics
+from jfed.experiment._workloads import host_metrics, pooling
 from jfed.experiment.cell import Cell
 from jfed.experiment.training._training import Goal
 from jfed.report._numbers import known_order
@@ -19,6 +19,7 @@ def of(cells: Sequence[Cell], options: Values, protocol: protocols.Protocol | No
     """What the comparison is decided by, and the orders of metrics that are declared or given."""
     workload = cells[0].workload
     metric = host_metrics.name_of(options["metric"]) or workload.metric
+    metric = metric if workload.sites is None else pooling.column_of(workload.scored, metric)
     orders = _orders(cells, metric, options.get("order"))
     if any(cell.workload.stages for cell in cells):
         if options.get("result", "last") != "last" or options["last"] != 1:

@@ -70,14 +70,13 @@ class Deployment:
         if not self._is_of_sizes(population):
             return population
         before = self._size if saved is None else saved["size"]
-        for client in np.flatnonzero((self._size > 0) & (self._size != before)):
-            who = self._session.asker.listed([client])
-            what = (
-                f"record: {who} has {self._size[client]} rows, and had {before[client]} earlier in this run, so its "
-                "data have changed"
+        if changed := np.flatnonzero((self._size > 0) & (before > 0) & (self._size != before)).tolist():
+            client = changed[0]
+            raise ValueError(
+                f"record: {self._session.asker.listed([client])} has {self._size[client]} rows, and had "
+                f"{before[client]} earlier in this run. Restore the node's original data, or begin a new run."
             )
-            messages.warn(messages.RunChanged, what, "Restore the node's original data, or begin a new run")
-        self._size = np.where(self._size > 0, self._size, before)
+        self._size = before
         self._members = {*np.flatnonzero(self._size).tolist()}
         return population._replace(size=jnp.asarray(self._size, population.size.dtype))
 
@@ -109,6 +108,8 @@ class Deployment:
                         "Sample more nodes in each round, or lower the number of updates that secure aggregation "
                         "requires."
                     )
+                if moment.round == options["rounds"]:
+                    self._check_all_counted(options["rounds"] - options["start"])
                 if moment.round % every == 0 or moment.round == options["rounds"]:
                     self._warn_of_strangers()
                     yield _joined(waiting)
@@ -117,6 +118,15 @@ class Deployment:
             if waiting:
                 yield _joined(waiting)
             raise
+
+    def _check_all_counted(self, rounds: int) -> None:
+        """Refuses a result without a node that each of so many rounds has asked, and that has never counted."""
+        asker = self._session.asker
+        if lost := [i for i, times in asker.passed_over.items() if times >= rounds > 1 and self._session.used(i) <= 0]:
+            raise ValueError(
+                f"record({self._folder}): {asker.listed(lost)} answered in no round, so the model has not seen those "
+                "data. Begin a new run with all nodes running, or with a population that lacks the missing ones."
+            )
 
     def _warn_of_strangers(self) -> None:
         """Warns once of each node that has joined too late for `deploy.population`, and so is never asked."""

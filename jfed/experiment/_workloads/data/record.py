@@ -45,6 +45,7 @@ class Data(NamedTuple):
     feature_names: Sequence[str] = ()  # of a table, as in `data.Table`
     parties: Mapping[str, Sequence[str]] = {}  # the columns of each, if they have a file each
     has_test_sites: bool = False  # whether `test` is by the clients that a second table names
+    has_site_files: bool = False  # whether each client has a table of its own, as the sites of a study do
     holder: str | None = None  # that of them with the labels
     declared_classes: Sequence[str] = ()  # by a table, a library or a kept model; each has a logit, even without rows
     timeline: Timeline | None = None  # of online learning

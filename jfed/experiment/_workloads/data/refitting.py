@@ -27,8 +27,11 @@ class Refit(NamedTuple):
     unknown: dict[int, list[int]]  # for the flag of a column of words, the categories that count as missing
 
 
-def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False) -> Refit:
-    """Fits the rules of a table to some of its rows, [E, ..., F]; `keeps_features` fits only the means."""
+def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False, sites: np.ndarray | None = None) -> Refit:
+    """Fits the rules of a table to some of its rows, [E, ..., F]; `keeps_features` fits only the means.
+
+    With the `sites` of the rows, [E] in order, the categories are those that the sites of a deployed study would share.
+    """
     x = x.reshape(-1, x.shape[-1])
     columns: dict[str, Any] = {}
     gaps, dropped, filled, unknown, place = [], [], {}, {}, 0
@@ -40,7 +43,7 @@ def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False) -> R
             return Refit(rules, [], {}, {})  # the user has prepared the features after reading them
         is_gap = x[:, flag:end].any(1)
         if isinstance(learned, list):
-            is_seen = x[:, place:flag].any(0) | keeps_features
+            is_seen = _are_known(x[:, place:flag], sites) | keeps_features
             columns[name] = [word for word, seen in zip(learned, is_seen, strict=True) if seen]
             unseen = (place + np.flatnonzero(~is_seen)).tolist()
             dropped += unseen
@@ -54,6 +57,18 @@ def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False) -> R
             dropped += range(flag, end)
         place = end
     return Refit(rules._replace(columns=columns, gaps=gaps), dropped, filled, unknown)
+
+
+def _are_known(categories: np.ndarray, sites: np.ndarray | None) -> np.ndarray:
+    """Which categories of one column count, from their features [E, W]."""
+    from jfed.data._tables import _sites
+
+    if sites is None:
+        return categories.any(0)
+    _, firsts, rows = np.unique(sites, return_index=True, return_counts=True)
+    if rows.min() < _sites.SMALLEST_SITE:  # no study, whose encoding this would have to equal, has such a site
+        return categories.any(0)
+    return _sites.are_shared(np.add.reduceat(categories, firsts, dtype=float)).any(0)
 
 
 def applied(refit: Refit, part: Tree) -> Tree:

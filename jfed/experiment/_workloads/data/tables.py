@@ -279,6 +279,7 @@ def as_data(table: "Table", test: Any, task: str | None, *, by_client: bool = Fa
     whole = Data(
         train, test, kind=kind, rules=rules, classes=names, clients=table.clients, declared_classes=table.classes
     )
+    whole = whole._replace(has_site_files=table.owner is not None and rules is not None and rules.client is None)
     return whole._replace(
         is_renumbered=not table.classes, feature_names=table.names.get("x", ()), has_test_sites=has_test_sites
     )
