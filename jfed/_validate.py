@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _interrupts, _torch, messages
+from jfed import _interrupts, _torch
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""
@@ -188,13 +188,11 @@ def new_metrics(where: str, metrics: Mapping[str, Any], *names: str) -> None:
 
 
 def no_auction(where: str, metrics: Mapping[str, Any]) -> None:
-    """Warns if a method that `where` wraps holds an auction: `where` counts clients that are not bought."""
+    """Refuses a method that holds an auction inside `where`, which would count clients that are not bought."""
     if "paid" in metrics:
-        messages.warn(
-            messages.DoubtfulTraining,
-            f"{where}(algorithm): an auction inside this algorithm selects the clients, so {where} also counts "
-            "clients that lose the auction and do not train",
-            f"Put incentives.paying around {where}, not inside it",
+        raise ValueError(
+            f"{where}(algorithm): an auction inside this algorithm selects the clients, so {where} would count clients "
+            f"that lose the auction and do not train. Put incentives.paying around {where}, not inside it."
         )
 
 

@@ -62,6 +62,10 @@ class DoubtfulTraining(ResultInDoubt):
     """A gradient, a metric or a method may not be the one that was meant."""
 
 
+class Diverged(DoubtfulTraining):
+    """A run that `may_diverge` has NaN in its model, or has lost the updates of some clients for good."""
+
+
 class DoubtfulComparison(ResultInDoubt):
     """A comparison may be unfair, or a value in it has two meanings."""
 

@@ -149,7 +149,7 @@ CONTEXTS = {
     "_programs/_executables.py": 1,
     "_programs/_fixed.py": 1,
     "_programs/_probe.py": 1,
-    "_sizes.py": 1,
+    "_sizes.py": 2,
     "_stopwatch.py": 1,
     "_training/_choices.py": 1,
     "_training/_effects.py": 1,  # a listener, which no computation reads

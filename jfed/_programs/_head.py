@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _marks, _reverse, messages, tree
+from jfed import _marks, _reverse, tree
 from jfed._jax import bodies, operations, passes, programs
 from jfed.core import Tree
 
@@ -87,12 +87,9 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
     # A loop that reads the same array in each step, as a stack of layers does, has no last parameters of its own.
     with_loop = head if has_kernel else _joined(passes.propagate(program, given, _Layers(_LOOPS))).head
     if with_loop > head:
-        head = with_loop
-        messages.warn(
-            messages.DoubtfulModel,
-            "This model ends in a loop, such as lax.scan, so jfed treats all parameters of the loop as the model's "
-            f"head: {sorted(head)}",
-            f"If that is wrong, {_FIX}",
+        raise ValueError(
+            "jfed cannot find this model's head, because the model ends in a loop, such as lax.scan, with the "
+            f"parameters {sorted(with_loop)}. To fix this, {_FIX}."
         )
     if not head:
         raise ValueError(

@@ -1,7 +1,8 @@
 """Lets a comparison learn whether its options act on a method, and why a row cannot be compared with the others.
 
 A part that is `witnessed` reports when it is traced or called. A row has a caveat for each part that was `expected` and
-has never `acted`, in any seed. Any code that runs while a method is made, traced or trained can add one of its own:
+has never `acted`, in any seed; if the part was `required`, since the user gave it, the comparison ends in an error. Any
+code that runs while a method is made, traced or trained can add a caveat of its own:
 
     _effects.caveat("its clients ignore the batch size")
 
@@ -11,7 +12,7 @@ The table then says so, and the row takes no mark as the best. Outside a compari
 import contextlib
 import contextvars
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 from jfed import _marks
@@ -20,7 +21,7 @@ from jfed import _marks
 class Event(NamedTuple):
     """Something that is known of a row."""
 
-    kind: Literal["expected", "acted", "caveat", "uncounted"]
+    kind: Literal["expected", "required", "acted", "caveat", "uncounted"]
     name: str  # of a part, or of a column that is not counted
     text: str = ""  # a clause about the row, such as "the uplink has not acted on it"
 
@@ -66,9 +67,13 @@ def behind_witness(function: Any) -> Any:
     return function
 
 
-def caveats(events: Iterable[Event]) -> list[str]:
-    """The clauses that follow from all events of a row."""
-    events = list(events)
+def missed(events: Sequence[Event]) -> list[Event]:
+    """The expectations among all events of a row whose parts have never acted."""
     acted = {event.name for event in events if event.kind == "acted"}
-    missed = [event for event in events if event.kind == "expected" and event.name not in acted]
-    return list(dict.fromkeys(event.text for event in (*missed, *(one for one in events if one.kind == "caveat"))))
+    return [event for event in events if event.kind in ("expected", "required") and event.name not in acted]
+
+
+def caveats(events: Sequence[Event]) -> list[str]:
+    """The clauses that follow from all events of a row."""
+    stated = [event for event in events if event.kind == "caveat"]
+    return list(dict.fromkeys(event.text for event in (*missed(events), *stated)))

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _reverse, _validate, messages, tree
+from jfed import _reverse, _validate, tree
 from jfed._training import _chains
 from jfed.aggregate._rows import Traits, check_stack, slots, tell_left_out, with_traits
 from jfed.aggregate.coordinates import median
@@ -129,14 +129,13 @@ def with_noise(aggregate: Tree, key: jax.Array, deviation: float | jax.Array) ->
     return jax.tree.map(lambda x, own: x + deviation * jax.random.normal(own, x.shape, x.dtype), aggregate, keys)
 
 
-def warn_of_too_few(where: str, name: str, count: float | jax.Array, weights: jax.Array, effect: str) -> None:
-    """Warns if the argument `name` of a rule counts more messages than a round has slots, and says with what effect."""
+def check_count(where: str, name: str, count: float | jax.Array, weights: jax.Array, effect: str) -> None:
+    """Refuses an argument `name` that counts more messages than a round has slots, and says with what effect."""
     received = len(weights)
     if _validate.is_concrete(count) and float(count) > received:
-        messages.warn(
-            messages.DoubtfulTraining,
-            f"{where}({name}={float(count):g}): it gets at most {received} messages a round, so it {effect}",
-            f"Use {name}={max(received // 2, 1)}, or more clients in a round",
+        raise ValueError(
+            f"{where}({name}={float(count):g}): it gets at most {received} messages a round, so it {effect}. Use "
+            f"{name}={max(received // 2, 1)}, or more clients in a round."
         )
 
 

@@ -9,7 +9,7 @@ import optax
 
 from jfed import _origins, _validate
 from jfed.aggregate._rows import Traits, alike, combine, norms, shares, sum_of_signs
-from jfed.aggregate._rule import Decision, Round, clipping_factors, median_of, robust, warn_of_too_few, with_noise
+from jfed.aggregate._rule import Decision, Round, check_count, clipping_factors, median_of, robust, with_noise
 from jfed.core import Tree
 
 
@@ -71,7 +71,7 @@ def rlr(threshold: float) -> optax.GradientTransformationExtraArgs:
     )
 
     def decide(seen: Round, state: Tree) -> Decision:
-        warn_of_too_few("rlr", "threshold", threshold, seen.weights, "reverses every coordinate of the update")
+        check_count("rlr", "threshold", threshold, seen.weights, "reverses every coordinate of the update")
         mean, votes = combine(seen.stack, shares(seen.weights)), sum_of_signs(seen.stack, seen.present)
         return Decision(jax.tree.map(lambda x, vote: jnp.where(jnp.abs(vote) < threshold, -x, x), mean, votes))
 

@@ -30,7 +30,7 @@ from jfed.aggregate._rows import (
     wide,
     with_traits,
 )
-from jfed.aggregate._rule import lowest, warn_of_too_few, with_statistics
+from jfed.aggregate._rule import check_count, lowest, with_statistics
 from jfed.core import Tree
 
 
@@ -192,7 +192,7 @@ def _nearest(where: str, byzantine: int, keep: int) -> optax.GradientTransformat
 
     def rule(stack: Tree, weights: jax.Array, ids: jax.Array) -> Filtered:
         if byzantine:
-            warn_of_too_few("multi_krum", "keep", keep, weights, "leaves out none of them")
+            check_count("multi_krum", "keep", keep, weights, "leaves out none of them")
         present = weights > 0
         squares = _pairs.squared_distances(tree.trained(stack), present)
         kept = lowest(_pairs.krum_scores(squares, present, byzantine), present, ids, keep)

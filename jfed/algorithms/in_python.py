@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _torch, _validate, messages
+from jfed import _marks, _torch, _validate
 from jfed._distributed import _processes
 from jfed._programs import _fixed
 from jfed._storage import _snapshots
@@ -285,10 +285,10 @@ def _round(
             "new state, a dict of metrics)."
         )
     of_server = _numbers(where, server._log.means()) | (_numbers(where, returned[2]) if len(returned) == 3 else {})
-    _check_after(method, server, has_imported_torch=not had_torch and "torch" in sys.modules)
     model = method.arrays.joined(returned[0])
     method.arrays.check_frozen(model)
     params = _arrays.copied(method.arrays.taken(model, "the new model"))
+    _check_after(method, server, (before.params, params), has_imported_torch=not had_torch and "torch" in sys.modules)
     after = before._replace(
         round=before.round + 1,
         params=like_before(where, "round", "model", params, before.params),
@@ -367,20 +367,17 @@ def _check_client(
         )
 
 
-def _check_after(method: Method, server: PythonServer, *, has_imported_torch: bool) -> None:
-    """Checks what only a round can show."""
+def _check_after(method: Method, server: PythonServer, models: tuple[Tree, Tree], *, has_imported_torch: bool) -> None:
+    """Checks what only a round can show; `models` are those before and after it."""
     method.has_aggregated |= server._aggregations > 0
-    if method.aggregator.is_robust and server.reports and not (method.has_aggregated or server._was_unanswered):
-        messages.warn(
-            messages.DoubtfulTraining,
-            f"{method.where}(aggregator=...): the aggregator acts only within server.mean, which the round has not "
-            "called, so it has no effect",
-            "Call server.mean(replies) in the round, or leave the aggregator out",
+    is_unused = method.aggregator.is_robust and server.reports and not (method.has_aggregated or server._was_unanswered)
+    if is_unused and not all(map(np.array_equal, *map(jax.tree.leaves, models))):
+        raise ValueError(
+            f"{method.where}(aggregator=...): the aggregator acts only within server.mean, and the round has changed "
+            "the model without calling it. Call server.mean(replies) in the round, or leave the aggregator out."
         )
     if has_imported_torch:
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"{method.where}(round): it imports PyTorch during the round, so PyTorch's random numbers in this round "
-            "were not seeded",
-            "Import torch at the top of the file",
+            "were not seeded. Import torch at the top of the file."
         )

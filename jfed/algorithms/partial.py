@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, declare, messages, tree
+from jfed import _marks, _validate, declare, tree
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree
@@ -59,7 +59,10 @@ def _partially_local(
 ) -> Algorithm:
     def split(params: Tree) -> tuple[Tree, Tree]:
         """`(shared, local)`, each with None for the other's leaves."""
-        local = jax.tree.map_with_path(lambda path, _: bool(is_local(tree.name_of(path))), params)
+        norms = _beside_statistics(params) if is_local is is_normalisation else ()
+        local = jax.tree.map_with_path(
+            lambda path, _: bool(is_local(name := tree.name_of(path))) or name in norms, params
+        )
         if local_statistics:
             local = tree.with_running(local, jax.tree.map(lambda _: True, params))
         return (
@@ -93,13 +96,6 @@ def _partially_local(
                 f"{where}(is_local): it selects {'all' if jax.tree.leaves(own) else 'none'} of {names}, but the method "
                 "needs both local and shared parameters. If the model has only one layer, use a deeper one; otherwise "
                 "pass an `is_local` that returns True only for the paths that stay local."
-            )
-        if is_local is is_normalisation and (missed := [p for p in _beside_statistics(params) if not is_local(p)]):
-            messages.warn(
-                messages.DoubtfulTraining,
-                f"{where}(is_local): {_validate.shown(missed)} belong to BatchNorm layers, but are shared with the "
-                "server, because the default keeps only paths with 'norm' local",
-                "Give is_local a function that selects them, such as lambda path: 'bn' in path",
             )
         return starting_with(own).init(shared)
 
@@ -159,9 +155,9 @@ def fedbn(work: ClientWork, *, num_clients: int, is_local: Mask = is_normalisati
 
     The authors' mean is unweighted (`equal_weights`), and all their clients take part in every round.
 
-    By default these are the leaves that have `norm` in their path; running statistics are always local. For layers of
-    other names, such as `bn`, give `is_local`; `init` warns if the default shares scale or bias of a layer with running
-    statistics. `run.compare` finds those of a PyTorch model by their classes. Arguments are those of `partially_local`.
+    By default these are the leaves that have `norm` in their path, and scale and bias of every layer with running
+    statistics, which are always local themselves. For other layers give `is_local`. `run.compare` finds those of a
+    PyTorch model by their classes. Arguments are those of `partially_local`.
     """
     return _partially_local("fedbn", work, is_local, num_clients, options, local_statistics=True)
 
@@ -234,25 +230,23 @@ def fedrep(work: ClientWork, *, is_local: Mask, head_epochs: int, num_clients: i
     method = _partially_local("fedrep", phased, is_local, num_clients, options)
 
     def init_fn(params: Tree) -> FederatedState:
-        _warn_if_only_head_trains(work, head_epochs)
+        _check_body_trains(work, head_epochs)
         return method.init(params)
 
     return method._replace(init=init_fn)
 
 
-def _warn_if_only_head_trains(work: ClientWork, head_epochs: int) -> None:
-    """This is no refusal, since a sampler may give clients more steps than their work has."""
+def _check_body_trains(work: ClientWork, head_epochs: int) -> None:
     batch_size = _marks.of(work.steps).local_steps.batch_size
     if batch_size is None:
         return
     with jax.ensure_compile_time_eval():
         epochs = work.steps(jnp.asarray(batch_size))  # a client of one batch takes a step in each epoch
     if _validate.is_concrete((epochs, head_epochs)) and int(epochs) <= int(head_epochs):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"fedrep(head_epochs={head_epochs}): the head's epochs are part of a client's local epochs, which are only "
-            f"{int(epochs)}, so the shared layers never train unless the sampler gives more steps",
-            f"Set epochs={int(head_epochs) + 1} in local.sgd",
+            f"{int(epochs)}, so the shared layers would never train. Set "
+            f"epochs={int(head_epochs) + 1} in local.sgd."
         )
 
 

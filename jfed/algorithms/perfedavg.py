@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, messages, tree
+from jfed import _validate, declare, tree
 from jfed._training._declaration import UPDATE
 from jfed._training._influence import handles_noise
 from jfed.algorithms._declaring import declared
@@ -88,11 +88,9 @@ def perfedavg_hf(work: ClientWork, *, alpha: float, delta: float = 1e-3, **optio
 
     def product(at: Callable, w: Tree, v: Tree) -> Tree:
         if "bfloat16" in half_dtypes(at, w):
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 "perfedavg_hf(work): its loss computes in bfloat16, which is too imprecise for the finite difference "
-                "of gradients that approximates the Hessian",
-                "Compute the loss in float32, or use perfedavg",
+                "of gradients that approximates the Hessian. Compute the loss in float32, or use perfedavg."
             )
         with all_digits():
             ahead = at(jax.tree.map(lambda w, v: w + delta * v, w, v))

@@ -1,7 +1,6 @@
-"""Tries a user's all-reduce on a tiny input, in this process alone, and says if it does not sum.
+"""Tries a user's all-reduce on a tiny input, in this process alone, and refuses it if it does not sum.
 
-It is refused only if compression cannot be the reason: it is linear and takes no key, and yet returns the mean or
-different results on different workers. All other findings are warnings.
+One that takes a key may miss the sum, as compression does, but must give all workers the same result.
 
 Notation: n workers, d numbers.
 """
@@ -16,7 +15,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _machine, _validate, mesh, messages
+from jfed import _machine, _validate, mesh
 from jfed.collectives._call import Axis
 
 _MOST_WORKERS = 128  # the trial takes n^3 numbers, and compiles every hop
@@ -25,7 +24,7 @@ _COMPRESSION = 0.1  # and that which passes as quantisation
 
 
 def check(where: str, all_reduce: Callable, axis_name: Axis, sizes: tuple[int, ...], keywords: Set[str]) -> None:
-    """Raises a `ValueError` or warns if an all-reduce does not sum. One that cannot run here passes.
+    """Raises a `ValueError` if an all-reduce does not sum. One that cannot run here passes.
 
     Args:
       where: begins the message.
@@ -42,11 +41,12 @@ def check(where: str, all_reduce: Callable, axis_name: Axis, sizes: tuple[int, .
         from_one_worker = np.eye(n, dtype=np.float32)[:, :, None] * np.ones_like(x)
         with ThreadPoolExecutor(1) as thread:  # a new thread is in no trace and on no mesh
             results = thread.submit(_results, all_reduce, axis_name, sizes, keywords, [x, *from_one_worker]).result()
-        if results is None or not _passes(where, x, sums=results[0], weights=results[1:], draws=bool(keywords)):
+        if results is None:
             return
+        _check_sums(where, x, sums=results[0], weights=results[1:], draws=bool(keywords))
 
 
-def _passes(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray, draws: bool) -> bool:
+def _check_sums(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray, draws: bool) -> None:
     """Compares the `sums` of x, both [n, d]; `weights[i]` are the results if worker i has ones and the others zeros."""
     is_lossless = not draws and _error(sums, np.einsum("ijd,id->jd", weights, x)) <= _ROUNDING
     tolerance = _ROUNDING if is_lossless else _COMPRESSION
@@ -79,18 +79,13 @@ def _passes(where: str, x: np.ndarray, *, sums: np.ndarray, weights: np.ndarray,
             "as lossy on purpose"
         )
     else:
-        return True
+        return
     n, length = x.shape
     what = f"{where}: in a test on {n} workers, {what}"
-    if length % n:  # no refusal, since the model's own lengths may be divisible
-        what, fix = (
-            f"{what}, when x has {length} entries",
-            f"Pad x to a multiple of {n} inside your function, and cut the sum back to the original length",
-        )
-    elif is_lossless and (differs or is_mean):
-        raise ValueError(f"{what}. {fix}.")
-    messages.warn(messages.DoubtfulTraining, what, fix)
-    return False
+    if length % n:
+        what = f"{what}, when x has {length} entries"
+        fix = f"Pad x to a multiple of {n} inside your function, and cut the sum back to the original length"
+    raise ValueError(f"{what}. {fix}.")
 
 
 def _error(x: np.ndarray, right: np.ndarray) -> float:

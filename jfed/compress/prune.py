@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import optax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _axis, _origins, _validate, messages, tree
+from jfed import _axis, _origins, _validate, tree
 from jfed._training import _chains
 from jfed.compress import _select, _sharded
 from jfed.compress.message import decode
@@ -98,11 +98,9 @@ def prune(
                 "optimizer, as in optax.chain(optax.sgd(1.0), prune(0.5))."
             )
         if _chains.meets_a_rate():
-            messages.warn(
-                messages.DoubtfulTraining,
-                "prune(...): a later optax transform in the chain rescales its updates, so the pruned weights do not "
-                "become zero",
-                "Put prune last, as in optax.chain(optax.sgd(1.0), prune(0.5))",
+            raise ValueError(
+                "prune(...): a later optax transform in the chain rescales its updates, so the pruned weights would "
+                "not become zero. Put prune last, as in optax.chain(optax.sgd(1.0), prune(0.5))."
             )
         chosen = jax.tree.leaves(which(params))
         after = jax.tree.map(lambda w, u, kept: jnp.where(kept, w + u, 0), params, updates, state.kept)

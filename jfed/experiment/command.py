@@ -107,10 +107,10 @@ def compare(arguments: Sequence[str]) -> None:
         if flag.name in own and not isinstance(getattr(command, flag.name), tuple):
             given[flag.name] = getattr(command, flag.name)
             continue
-        if flag.name in names(last_counts=True) and flag.name in given:
-            messages.note(
-                f"--{flag.name} is repeated, and only the last --{flag.name} counts. To give several values, list them "
-                f"all after a single --{flag.name}."
+        if flag.name in names(last_counts=True) and given.get(flag.name, flag.values) != flag.values:
+            raise ValueError(
+                f"--{flag.name} is given twice, with different values. Give it once; to compare several values, list "
+                f"them all after a single --{flag.name}."
             )
         earlier = [] if flag.name in names(last_counts=True) else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]

@@ -31,7 +31,7 @@ from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, 
 from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
 from jfed.experiment.plan import _accumulation, _goal, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
-from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks
+from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks, _verdict
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report import _doubts
@@ -82,8 +82,8 @@ def compare(
     trains it on its own devices. With `together=True`, all train each run of a strategy.
 
     A value that you give to one method reaches its argument of that name. If a function has an argument with the name
-    of an option such as `decay`, `attack` or `protocol`, only such functions get a shared value of that name, with a
-    `DoubtfulComparison` if other methods then run without the option. So give it to each method that needs it, as in
+    of an option such as `decay`, `attack` or `protocol`, only such functions get a shared value of that name, which is
+    refused if other methods would then run without the option. So give it to each method that needs it, as in
     `"fedavg:decay=0.998"`. Options such as `rounds`, `epochs`, `model` and `uplink` go to all functions that name them.
 
     A `problem`, a name or a `problems.Problem`, replaces model and test set by an objective in float64. Methods may
@@ -268,6 +268,8 @@ def _compared(
         if folder is not None and _is_on(options, "retrain_changed"):
             changed = _registering.set_aside(folder, tasks, goal)
             tasks |= _tasks.tasks(folder, cells, {place: chosen[place] for place in changed}, goal, shared)
+    for task in tasks.values():
+        _verdict.check_options(task.cell, task.events)
     if folder is None or not (folder / "cells.json").exists():  # else the table may have methods of earlier calls
         _checks.check_columns(target.columns, cells, [task.traced for task in tasks.values()])
     if target.repeats is not None:
@@ -325,7 +327,9 @@ def _compared(
         with _doubts.kept(run.folder, writer=run.writer):
             workloads.sites.deliver(cells[place], run.folder, seeds)
     with _stopwatch.doing("saving"):
-        return _running.gathered(whole, call)
+        result = _running.gathered(whole, call)
+    _verdict.check_trained(result, call, runs, may_diverge=_is_on(options, "may_diverge"))
+    return result
 
 
 def _for_sites(design: Design, options: Values) -> tuple[Design, Values]:

@@ -27,7 +27,6 @@ from jfed import (
     declare,
     gossip,
     graphs,
-    messages,
     models,
     parallel,
     poisoning,
@@ -215,11 +214,9 @@ def found(kind: str, text: str) -> Found:
     if len(unnamed) + len(named) < len(pairs):
         raise ValueError(f"compare: {text!r} names the same argument twice. {_ONE_VALUE}")
     if unnamed and any(name for name, _ in pairs[: len(unnamed)]):
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"compare: in {text!r}, the value without a name is passed as the first argument, and is not a further "
-            "value of the argument before it",
-            _ONE_VALUE,
+        raise ValueError(
+            f"compare: in {text!r}, a value without a name follows a named one, so it is unclear which argument it "
+            f"is for. {_ONE_VALUE}"
         )
     return Found(function, unnamed, named)
 

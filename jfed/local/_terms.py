@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.interpreters import ad
 
-from jfed import messages, tree
+from jfed import tree
 from jfed._jax import compatibility
 from jfed._programs import _nan
 from jfed.core import Shared, Tree
@@ -88,14 +88,11 @@ def split(returned: Any) -> tuple[Any, dict[str, Any]]:
 
 
 def as_count(count: jax.Array) -> jax.Array:
-    """The second part of a loss's pair as a constant. With a gradient it is a weight, or else a term to log."""
+    """The second part of a loss's pair as a constant. With a gradient it may be a weight or a term to log."""
     if not isinstance(getattr(count, "tangent", None), ad.Zero | None):
-        messages.warn(
-            messages.DoubtfulTraining,
-            "The second value that the loss returns has a gradient, but jfed assumes that a pair is (total, count), "
-            "where the count only divides the gradient and is not differentiated",
-            f"{TO_LOG}. If the second value is a weight, use jax.lax.stop_gradient(count), which gives the same "
-            "result without this warning",
+        raise ValueError(
+            "The second value that the loss returns has a gradient, but in a pair (total, count) the count only "
+            f"divides the gradient. {TO_LOG}. If the second value is a weight, return jax.lax.stop_gradient(count)."
         )
     return jax.lax.stop_gradient(count)
 

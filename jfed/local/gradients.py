@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, messages, tree
+from jfed import _marks, _sizes, _validate, tree
 from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _stepping
@@ -62,8 +62,8 @@ Gradient = Callable[[Shared, Cohort, Tree, Callable[[int], Batch]], Sums]
 the epoch starting over after its last."""
 
 
-def of_loss(loss: Loss) -> Gradient:
-    """The gradient of a loss over the step's own examples."""
+def of_loss(loss: Loss, *, drop_last: bool = False) -> Gradient:
+    """The gradient of a loss over the step's own examples; with `drop_last`, no batch of an epoch is short."""
     _validate.parts("local training", loss=loss)
     takes_real = _validate.takes(loss, "real")
 
@@ -105,8 +105,10 @@ def of_loss(loss: Loss) -> Gradient:
             return Sums(gradient, value, count), terms
 
         # Without an objective of its own, a method has the gradient that all others have.
-        sums, terms = (sums_of if objective else _fixed.traced_once(sums_of, of=loss))(params, examples, real, key)
-        if not takes_real:  # after the trace above, which names plainer mistakes
+        are_full = drop_last and shared is not None and shared.epoch is not None
+        with _sizes.full_batches(are_full):
+            sums, terms = (sums_of if objective else _fixed.traced_once(sums_of, of=loss))(params, examples, real, key)
+        if not (takes_real or are_full):  # after the trace above, which names plainer mistakes
             _check_filling(without_terms(loss) if terms else loss, params, examples, key)
         return _terms.beside(sums, terms, shared)
 
@@ -161,7 +163,7 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 
 def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> None:
-    """Warns if rows that fill a short batch would change the gradient of others.
+    """Refuses a loss in which rows that fill a short batch would change the gradient of others.
 
     They do if examples influence each other in the loss, or if it measures running statistics of a batch.
     """
@@ -176,12 +178,10 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
     if influence_each_other(loss, params, examples, key) or (
         tree.has_running(params) and influence_each_other(measured, params, examples, key)
     ):
-        messages.warn(
-            messages.DoubtfulTraining,
-            "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch "
-            "is filled with copies of one example, so the copies distort the result",
-            "Give the loss an argument `real`, a bool array with one entry per row, and ignore the rows where `real` "
-            "is False",
+        raise ValueError(
+            "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch is "
+            "filled with copies of one example. Give drop_last=True, which leaves short batches out, or give the loss "
+            "an argument `real`, one bool per row, and ignore the rows where it is False."
         )
 
 

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _origins, _validate, messages, shuffle, statistics, tree
+from jfed import _marks, _origins, _validate, shuffle, statistics, tree
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _linked, _optimizer
 from jfed._xla_cpu import after
@@ -118,7 +118,7 @@ def sgd(
     _validate.flags("sgd", keep_optimizer=keep_optimizer, drop_last=drop_last, shuffle=shuffle)
     given = None if batches is None else table_of("sgd", batches, batch_size)
     batching = Batching(batch_size, drop_last=drop_last, shuffle=shuffle, given=given)
-    plain = _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batching, epochs)
+    plain = _sgd(of_loss(loss, drop_last=drop_last), client_optimizer("sgd", optimizer), batching, epochs)
     if keep_optimizer:
         plain = keeping("sgd", plain)
     if augment is None:
@@ -142,7 +142,7 @@ def sgd(
                 "rows which are not padding."
             )
         if has_x and getattr(examples.get("y"), "ndim", 0) > 2:
-            _warn_if_masks_stay(augment, x)
+            _check_masks(augment, x)
         augmented = augment(key, x)
         return batch._replace(examples={**examples, "x": augmented} if has_x else augmented)
 
@@ -160,8 +160,8 @@ def sgd(
     return augmenting(plain)
 
 
-def _warn_if_masks_stay(augment: Callable, x: Tree) -> None:
-    """Warns if one bright pixel of a black image ends up elsewhere, in examples whose labels are masks."""
+def _check_masks(augment: Callable, x: Tree) -> None:
+    """Refuses an augmentation that moves one bright pixel of a black image, for examples whose labels are masks."""
     if getattr(x, "ndim", 0) < 3:
         return
     black, keys = np.zeros(x.shape, x.dtype), range(-(-16 // len(x)))
@@ -174,12 +174,10 @@ def _warn_if_masks_stay(augment: Callable, x: Tree) -> None:
     except Exception:  # it needs the values of a trace, or fails again in the step
         return
     if change.shape[1:] != x.shape[1:] or np.any(_highest(change) > _highest(change[pixel])):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             "sgd(augment): this augmentation moves the pixels of the images, but the segmentation masks stay where "
-            "they are",
-            "Use an augmentation that moves no pixels, such as data.augment.colour_jitter(), or augment images and "
-            "masks together in your loss",
+            "they are. Use an augmentation that moves no pixels, such as data.augment.colour_jitter(), or augment "
+            "images and masks together in your loss."
         )
 
 

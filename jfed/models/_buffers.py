@@ -36,8 +36,8 @@ class Constants:
         of_numpy, of_jax = self._on_host
         return of_numpy | {path: jnp.asarray(x) for path, x in of_jax.items()}
 
-    def warn_of_changes(self, given: Mapping[tuple, Any], after_call: Callable[..., list], advice: str) -> None:
-        """Warns if a call changes one of the fixed arrays of a module.
+    def check_unchanged(self, given: Mapping[tuple, Any], after_call: Callable[..., list], advice: str) -> None:
+        """Refuses a call that changes one of the fixed arrays of a module.
 
         Args:
           given: the arrays that a call has replaced; transformations also replace those that they only read.
@@ -47,12 +47,10 @@ class Constants:
         program = passes.flat(after_call, *given.values()).jaxpr
         for path, before, after in zip(given, program.invars, program.outvars, strict=True):
             if _origin(program, after) is not before:
-                messages.warn(
-                    messages.DoubtfulTraining,
-                    f"{self._where}: the module changes {_name(path)}, which is not part of params, so the change is "
-                    "lost after each call",
-                    f"If the model needs the new value, store {_name(path)} in {self._place}. To add a term to the "
-                    f"loss, {advice}",
+                raise ValueError(
+                    f"{self._where}: the module changes {_name(path)}, which is not part of params, so the change "
+                    f"would be lost after each call. If the model needs the new value, store {_name(path)} in "
+                    f"{self._place}. To add a term to the loss, {advice}."
                 )
 
     @functools.cached_property

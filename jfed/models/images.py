@@ -11,7 +11,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate, messages
+from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model, from_pair, with_head
@@ -42,7 +42,7 @@ def mlp(*sizes: int) -> Model:
         return _checked_mlp(sizes, params, x)[1]
 
     model = from_pair(layers.initialiser(lambda keys: _new_mlp(keys, *sizes)), apply)
-    _marks.add(model.apply, call=layers.call_dense)
+    _marks.add(model.apply, call=layers.call_dense, scales_bytes=True)
     submodels.declared(model, submodels.in_sequence([f"dense_{i}" for i in range(len(sizes) - 1)]))
     return with_head(model, lambda params, x, key: _checked_mlp(sizes, params, x), f"dense_{len(sizes) - 2}")
 
@@ -135,13 +135,9 @@ def _new_mlp(keys: layers.Keys, *sizes: int) -> Tree:
     return {f"dense_{i}": layers.new_dense(keys, sizes[i], sizes[i + 1]) for i in range(len(sizes) - 1)}
 
 
-def _warn_of_bytes(x: jax.Array) -> None:
-    if x.dtype == jnp.uint8 and x.ndim > 2:
-        messages.warn(
-            messages.DoubtfulData,
-            "uint8 images have values from 0 to 255, which are too large for this model to train well",
-            "Divide by 255 to scale the images to [0, 1]",
-        )
+def _scaled(x: jax.Array) -> jax.Array:
+    """Images of bytes in [0, 1]; anything else as it is."""
+    return x / 255 if x.dtype == jnp.uint8 and x.ndim > 2 else x
 
 
 def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], pools: int) -> None:
@@ -160,7 +156,7 @@ def _check_images(shape: tuple[int, ...], image_shape: tuple[int, int, int], poo
 
 def _mlp(params: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:
     """Returns the input of the last dense layer, and its output."""
-    _warn_of_bytes(x)
+    x = _scaled(x)
     x = x.reshape(x.shape[0], -1)
     for i in range(len(params) - 1):
         x = jax.nn.relu(layers.dense(params[f"dense_{i}"], x))
@@ -197,7 +193,7 @@ def conv_net(
         return _conv_net(image_shape, len(channels), groups, params, x)
 
     model = from_pair(layers.initialiser(init), apply)
-    _marks.add(model.apply, call=layers.call_dense)
+    _marks.add(model.apply, call=layers.call_dense, scales_bytes=True)
     paths = [f"conv_{i}" for i in range(len(channels))] + [f"mlp/dense_{i}" for i in range(len(hidden) + 1)]
     refusal = submodels.mixing("use a model without GroupNorm, such as heterofl_cnn or pfllib_cnn")
     submodels.declared(model, submodels.in_sequence(paths) if groups is None else refusal)
@@ -207,7 +203,7 @@ def conv_net(
 def _conv_net(
     image_shape: tuple[int, int, int], blocks: int, groups: int | None, params: Tree, x: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
-    _warn_of_bytes(x)
+    x = _scaled(x)
     _check_images(x.shape, image_shape, blocks)
     for i in range(blocks):
         x = layers.conv(params[f"conv_{i}"], x)

@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _marks, _origins, _unread, _validate, messages, tree
+from jfed import _marks, _origins, _unread, _validate, tree
 from jfed._distributed import _closures
 from jfed._programs._frozen import SCALE
 from jfed.core import Tree
@@ -232,11 +232,10 @@ def lora(
             f"{_validate.shown(list(matrices))}."
         )
     if not shares and any(matrices[path].dtype.itemsize < 4 for path in paths):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             "lora(params in half precision): the LoRA update A B is added to the frozen weights W in their 16-bit "
-            "dtype, so small updates are rounded away",
-            "Convert the parameters to float32 with jfed.tree.wide(params)",
+            "dtype, so small updates would be rounded away. Convert the parameters to float32 with "
+            "jfed.tree.wide(params)."
         )
 
     converted = _marks.of(model.apply).torch

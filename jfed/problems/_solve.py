@@ -9,7 +9,6 @@ import numpy as np
 from scipy import linalg, sparse
 from scipy.sparse.linalg import LinearOperator, cg, eigsh
 
-from jfed import messages
 from jfed.problems._terms import Term
 
 DENSE = 1000  # the side of the largest matrix that is formed and decomposed
@@ -69,12 +68,11 @@ def minimised(
             length /= 2
         x = x - length * step
     if decrement > rounding:
-        what = (
-            f"problem: the optimal value f* may be inaccurate, since Newton's method has not converged after {_STEPS} "
-            f"steps (its decrement is still {decrement:.1e})"
+        raise ValueError(
+            f"problem: the optimal value f* is not known, since Newton's method has not converged after {_STEPS} steps "
+            f"(its decrement is still {decrement:.1e}). Give a larger penalty (a smaller `condition`, if you set "
+            "that), or standardise the features."
         )
-        fix = "Give a larger penalty (a smaller `condition`, if you set that), or standardise the features"
-        messages.warn(messages.DoubtfulData, what, fix)
     return x, at(x)[0]
 
 

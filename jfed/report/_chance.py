@@ -23,6 +23,7 @@ _CAUSES = {  # by a fact of the run; the first that it has counts, and its metho
     "guarantee": "The noise of differential privacy may hide the updates; use a larger epsilon or more clients.",
     "privacy": "The noise of differential privacy may hide the updates; use a larger epsilon or more clients.",
     "at_chance": "{}",
+    "online": "The data may have drifted from what the model has learned, or the learning rate may be unsuitable.",
     "uplink": "Compression may discard too much of the updates; compress less, or add error feedback.",
     "downlink": "Compression of the downlink may discard too much of the model's changes; compress less.",
 }

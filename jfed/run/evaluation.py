@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _reverse, _validate, messages, tree
+from jfed import _cpu, _machine, _reverse, _validate, tree
 from jfed._distributed import _explicit, _varying
 from jfed._jax import compatibility
 from jfed._jax.equality.content import Traced
@@ -361,14 +361,12 @@ def batch_of(examples: Tree, batch_size: int) -> Tree:
 
 
 def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
-    """Sums [2] of totals and counts, which are 0; a warning if examples influence each other."""
+    """Sums [2] of totals and counts, which are 0; metrics in which examples influence each other are refused."""
     if not _validate.takes(metrics.function, "real") and influence_each_other(metrics.function, *metrics.shapes):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"{where}(metrics): in these metrics the examples of a batch influence each other, so the result depends "
-            "on batch_size and on the padding of the last batch",
-            "Compute each example independently, or give the metrics function an argument `real` (one bool per row) "
-            "and exclude the padding rows, where it is False",
+            "on batch_size and on the padding of the last batch. Compute each example independently, or give the "
+            "metrics function an argument `real` (one bool per row) and exclude the padding rows, where it is False."
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import messages, statistics, tree
+from jfed import statistics, tree
 from jfed.algorithms._builder import _after_step, _down, _indices, _phases
 from jfed.algorithms._builder._client import Client, no_loss, of_step
 from jfed.algorithms._builder._forward import Forward, Setting, in_one_pass
@@ -290,7 +290,7 @@ def _objective(method: AtClient, common: Setting, applied: list[bool]) -> Callab
         forward = Forward(setting, _phases.with_frozen(params, method.trains), *batch)
         values, terms = _terms.split(in_one_pass(method.loss, forward, shared.extra))
         if isinstance(values, tuple):
-            _warn_of_pair(method.where, values)
+            _check_pair(method.where, values)
         elif setting.counts and jnp.shape(values) == batch.real.shape:
             values = values * setting.counts[0], setting.counts[0]  # an example weighs as in the work's own loss
         return (values, terms) if terms else values
@@ -302,14 +302,12 @@ def _loss_of_work(batch: Forward, context: Tree) -> jax.Array:
     return batch.loss
 
 
-def _warn_of_pair(where: str, values: tuple) -> None:
+def _check_pair(where: str, values: tuple) -> None:
     """Integers can only be counts, and floats may be a term that was meant to be logged."""
     if len(values) == 2 and jnp.issubdtype(getattr(values[1], "dtype", int), jnp.floating):
-        messages.warn(
-            messages.DoubtfulTraining,
-            f"{where}(loss): it returns a pair of floats, which is read as (total, count), so the gradient is divided "
-            "by the second value",
-            "To log a term, return (loss, {'name': term}). If the second value is a count, return it as an integer",
+        raise ValueError(
+            f"{where}(loss): it returns a pair of floats, whose second value may be a count or a term to log. To log "
+            "a term, return (loss, {'name': term}); return a count as an integer, or divide by it in the loss."
         )
 
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import compress, messages, tree
+from jfed import compress, tree
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
 from jfed._training._needs import check_mean
@@ -163,11 +163,10 @@ def packed(method: AtServer, result: Result, params: Tree) -> Tree:
                 "apply. Add a function `update`, which receives the mean message and returns the new model and state."
             )
         if result.sends_model and all(method.options.get(name) is None for name in ("server", "decode")):
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 f"{method.where}(up): it sends the trained model, but without `update` the server treats the mean "
-                "message as an update and subtracts it from the global model",
-                "Send optax.tree.sub(first, last), or give an `update` that returns the mean as the new model",
+                "message as an update and subtracts it from the global model. Send optax.tree.sub(first, last), or "
+                "give an `update` that returns the mean as the new model."
             )
         message = like_before(method.where, "up", "model", message, params)
         if method.has_down or shapes(result.statistics) != shapes(running(params)):

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _validate, tree
-from jfed.algorithms._round.client import warn_if_cut
+from jfed.algorithms._round.client import check_not_cut
 from jfed.core import Tree
 
 
@@ -38,7 +38,7 @@ def like_before(where: str, function: str, name: str, new: Tree, old: Tree) -> T
             else f"{given} at {path!r}, where the {name} has {needed}"
         )
         raise ValueError(f"{where}({function}): its result has {detail}; return a tree in the shapes of the {name}.")
-    warn_if_cut(f"{where}({function})", name, new, old)
+    check_not_cut(f"{where}({function})", name, new, old)
     return jax.tree.map(lambda x, before: jnp.asarray(x, jnp.asarray(before).dtype), new, old)
 
 

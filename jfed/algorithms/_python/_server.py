@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _torch, _validate, messages
+from jfed import _torch, _validate
 from jfed._cpu import _cores
 from jfed._training import _exchanges, _keys
 from jfed._user_code import _python_state
@@ -298,11 +298,10 @@ class PythonServer(Server):
                 "in_python(round, ..., client=)."
             )
         if replies and not any(reply.weight for reply in replies):
-            what = f"{self._python.where}: all clients of a round report 0 examples, so the model stays as it is"
-            messages.warn(
-                messages.DoubtfulTraining, what, "Make each client return the number of examples that it trained on"
+            raise ValueError(
+                f"{self._python.where}: all clients of a round report 0 examples, so their mean is not defined. Make "
+                "each client return the number of examples that it trained on."
             )
-            return params
         mean = self.mean(replies)
         return params | mean if isinstance(params, dict) and isinstance(mean, dict) else mean
 

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _reverse, compress, messages, tree
+from jfed import _machine, _marks, _reverse, compress, tree
 from jfed._jax import compatibility
 from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
@@ -292,8 +292,8 @@ def or_zeros(condition: jax.Array, value: Any) -> Any:
     return tree.select(condition, value, jax.tree.map(jnp.zeros_like, value))
 
 
-def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
-    """Warns if floats replace the integers of a state, whose dtypes never change.
+def check_not_cut(where: str, name: str, new: Tree, old: Tree) -> None:
+    """Refuses floats that replace the integers of a state, whose dtypes never change.
 
     Args:
       where: the method and its function.
@@ -308,12 +308,10 @@ def warn_if_cut(where: str, name: str, new: Tree, old: Tree) -> None:
     for path, x in tree.by_path(new).items():
         is_whole = path in before and jnp.issubdtype(jax.typeof(before[path]).dtype, jnp.integer)
         if is_whole and jnp.issubdtype(jax.typeof(x).dtype, jnp.floating):
-            what = (
+            raise ValueError(
                 f"{where}: the {name} has an integer dtype{f' at {path!r}' if path else ''} but is updated with "
-                "floats, so their fractions are cut off"
-            )
-            messages.warn(
-                messages.DoubtfulTraining, what, "Initialise the value as a float, such as 0.0, or return integers"
+                "floats, whose fractions would be cut off. Initialise the value as a float, such as 0.0, or return "
+                "integers."
             )
 
 
@@ -342,7 +340,7 @@ def _send(side: ClientSide, shared: Shared, client: Cohort, carry: Tree) -> tupl
     if "secret" in client.state:  # no noise covers the loss, so the node keeps it
         trained = tree.zeros(trained)
     after = {"uplink": _kept_optimizer.stored(before["uplink"], uplink, carry), "memory": memory}
-    warn_if_cut("federated", "client state", after, before)
+    check_not_cut("federated", "client state", after, before)
     if _optimizer.nodes(uplink, OwnNoise):  # its message is always finite, and a missing one would tell of the examples
         memory = tree.select(tree.all_finite(memory), memory, before["memory"])
         return Sent(message, trained, jnp.asarray(True)), after | {"memory": memory}

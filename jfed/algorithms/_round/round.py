@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, messages, tree
+from jfed import _validate, tree
 from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
 from jfed.algorithms._round import client
@@ -103,7 +103,7 @@ def first_state(parts: Parts, params: Tree) -> FederatedState:
         **all_clients,
         round=jnp.zeros((), jnp.int32),
     )
-    _warn_if_sums_part(parts, state)
+    _check_sums(parts, state)
     return _optimizer.unshared(state)
 
 
@@ -112,8 +112,8 @@ def knows_model(state: Tree) -> bool:
     return isinstance(state, FederatedState) and bool(jax.tree.leaves(state.known))
 
 
-def _warn_if_sums_part(parts: Parts, state: FederatedState) -> None:
-    """Warns if clients add up their messages, as in EF21, and the server will not have the same sum."""
+def _check_sums(parts: Parts, state: FederatedState) -> None:
+    """If clients add up their messages, as in EF21, the server must have the same sum."""
     if not _optimizer.nodes(state.uplink, _optimizer.SummedByServer):
         return
     fault = parts.combination.distortion()
@@ -125,7 +125,7 @@ def _warn_if_sums_part(parts: Parts, state: FederatedState) -> None:
         )
     if fault is not None:
         what = f"federated(uplink=ef21(...)): the server must add up the messages as they were sent, but {fault[0]}"
-        messages.warn(messages.DoubtfulTraining, what, fault[1])
+        raise ValueError(f"{what}. {fault[1]}.")
 
 
 def _broadcast(parts: Parts, state: FederatedState, cohort: Cohort, key: jax.Array) -> tuple[Shared, Cohort]:
@@ -159,7 +159,7 @@ def _step(parts: Parts, state: FederatedState, trained: Trained, combined: Combi
             raise ValueError(f"{misfit}. {_DECLARE_MESSAGE}.") from error
         raise
     if parts.side.uplink is not None:
-        _warn_if_broadcast(parts.side, trained, updates, params=state.params)
+        _check_broadcast(parts.side, trained, updates, params=state.params)
     after = params, server
     if combined.steps is not None:
         after = tree.select(combined.steps, after, (state.params, state.server))
@@ -179,10 +179,10 @@ def _check_step(updates: Tree, params: Tree) -> None:
             )
 
 
-def _warn_if_broadcast(side: ClientSide, trained: Trained, updates: Tree, *, params: Tree) -> None:
-    """Warns if a step has the wrong shapes of the uplink's message; a server may also decode that message itself."""
+def _check_broadcast(side: ClientSide, trained: Trained, updates: Tree, *, params: Tree) -> None:
+    """Refuses a step with the wrong shapes of the uplink's message; a server may also decode that message itself."""
     if _shapes(updates) != _shapes(params) and (misfit := _misfit(side, trained)):
-        messages.warn(messages.DoubtfulTraining, f"{misfit}, and is broadcast into the model", _DECLARE_MESSAGE)
+        raise ValueError(f"{misfit}, and would be broadcast into the model. {_DECLARE_MESSAGE}.")
 
 
 def _misfit(side: ClientSide, trained: Trained) -> str:

@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import messages, tree
-from jfed.algorithms._round.client import ClientSide, Received, Trained, warn_if_cut
+from jfed import tree
+from jfed.algorithms._round.client import ClientSide, Received, Trained, check_not_cut
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import Cohort, Shared, Tree
 
@@ -68,8 +68,8 @@ class Aggregated(Stacked):
             if not self._takes_state_by_slot(stack, params, extra_args):
                 raise
             raise ValueError(f"{_BY_SLOT}. {_AS_UPLINK}.") from error
-        _warn_if_by_slot(after, state)
-        warn_if_cut("federated(aggregator)", "state", after, state)
+        _check_not_by_slot(after, state)
+        check_not_cut("federated(aggregator)", "state", after, state)
         after, has_reports = in_dtypes(after, state), trained.added["reports"] > 0
         if not self.skips_empty_rounds:
             after = tree.select(has_reports, after, state)
@@ -86,9 +86,9 @@ class Aggregated(Stacked):
         return True
 
 
-def _warn_if_by_slot(after: Tree, state: Tree) -> None:
+def _check_not_by_slot(after: Tree, state: Tree) -> None:
     if list(map(jnp.shape, jax.tree.leaves(after))) != list(map(jnp.shape, jax.tree.leaves(state))):
-        messages.warn(messages.DoubtfulTraining, _BY_SLOT, _AS_UPLINK)
+        raise ValueError(f"{_BY_SLOT}. {_AS_UPLINK}.")
 
 
 def one_message(side: ClientSide, params: Tree) -> Tree:

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, messages, tree
+from jfed import _validate, declare, tree
 from jfed._training import _declaration, _keys
 from jfed._training._declaration import wrapped
 from jfed.algorithms._declaring import declared
@@ -235,18 +235,14 @@ def _own_pairs(params: Tree, adapts: Callable[[str], bool] | None) -> dict[str, 
 
 
 def _are_lora(where: str, pairs: dict[str, Pair]) -> bool:
-    """Whether `models.lora` has made these matrices; of others it guesses by their rank, and says so."""
+    """Whether `models.lora` has made these matrices; others are refused, since they may be either."""
     shapes = {f"{path}/{name}": jnp.shape(pair[name]) for path, pair in pairs.items() for name in "ab"}
     if parts.are_trained(shapes):
         return True
-    has_low_rank = any(len(pair["b"]) <= max(len(pair["a"]), pair["b"].shape[1]) for pair in pairs.values())
-    messages.warn(
-        messages.DoubtfulTraining,
-        f'{where}: it is unclear what the matrices "a" and "b" of {min(pairs)!r} are, so they are treated as '
-        + ("LoRA matrices" if has_low_rank else "ordinary weights"),
-        "Give whole_model=False if they are LoRA matrices, and whole_model=True if they are ordinary weights",
+    raise ValueError(
+        f'{where}: it is unclear what the matrices "a" and "b" of {min(pairs)!r} are. Give whole_model=False if they '
+        "are LoRA matrices, and whole_model=True if they are ordinary weights."
     )
-    return has_low_rank
 
 
 def _adapted(where: str, params: Tree, rule: Rule, rank: int, adapts: Callable[[str], bool] | None) -> Adapted:

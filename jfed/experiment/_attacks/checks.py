@@ -44,7 +44,7 @@ def check(threat: Threat, values: Values, *, is_uniform: bool = True) -> None:
         wanted, counts = goal_of(attack, threat.of_classes)
         _check_goal(values["attack"], threat.of_classes, wanted, counts)
         if not isinstance(values["attack"], str) or _spelling.is_own(values["attack"]):
-            _warn_of_target(int(np.max(wanted["y"])), threat.labels)
+            _check_target(int(np.max(wanted["y"])), threat.labels)
     if is_uniform:
         lasts = min(end or values["rounds"], values["rounds"]) - start
         _warn_of_absence(numbers.malicious, numbers.cohort, threat.num_clients, lasts)
@@ -89,14 +89,13 @@ def _check_goal(attack: Any, examples: Tree, wanted: Tree, counts: np.ndarray) -
         _warn_of_trigger(attack, examples["x"], wanted["x"])
 
 
-def _warn_of_target(target: int, labels: Sequence[str]) -> None:
-    """Warns if the number of the class at which a finished attack aims is the label of another class."""
+def _check_target(target: int, labels: Sequence[str]) -> None:
+    """Refuses a finished attack that aims at a class whose number is the label of another class."""
     if target >= 0 and str(target) in labels and labels[target] != str(target):
-        warn(
-            DoubtfulComparison,
-            f"compare(attack): the attack's target {target} is read as the index of a class, whose label is "
-            f"{labels[target]}",
-            f"To aim at the label {target}, give the attack by name, as in attack='backdoor:target=label:{target}'.",
+        raise ValueError(
+            f"compare(attack): the attack's target {target} may be the label {target}, or the index of the class with "
+            f"the label {labels[target]}. Give the attack by name with the label that you mean, as in "
+            f"attack='backdoor:target=label:{target}'."
         )
 
 

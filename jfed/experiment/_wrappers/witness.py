@@ -114,11 +114,12 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
     """What must act on the method of a cell for its caption to be true."""
     declaration = _declaration.of(algorithm)
     takes_cohort = "cohort" in cell.given and "cohort" in _by_name.takes(cell.sampler)
-    idle = ["cohort"] if takes_cohort and not (reads(cell.sampler, "cohort") or reads(cell.method, "cohort")) else []
+    reads_cohort = reads(cell.sampler, "cohort") or reads(cell.method, "cohort")
+    idle = _expecting(cell, "cohort", ["cohort"]) if takes_cohort and not reads_cohort else []
     if not is_watched(cell):
         sends_nothing = not declaration.has_server and cell.declared.clients != "all"
-        idle += ["downlink"] if sends_nothing and _has(cell, "downlink") else []
-        return [Event("caveat", "", _missed([name])) for name in idle]
+        is_baseline = sends_nothing and _has(cell, "downlink")
+        return idle + [Event("caveat", "", _missed(["downlink"]))] * is_baseline
     training = _of_training(cell)
     parts = {"optimizer": [name for name in training if name not in _OF_STEPS]}
     parts["steps"] = [name for name in training if name in _OF_STEPS]
@@ -132,8 +133,15 @@ def expected(cell: "Cell", algorithm: Algorithm) -> list[Event]:
         parts["clock"] = ["clock"]
     if _has(cell, "summed_as") and declaration.round_by == "jfed" and declaration.parts.summed_as is None:
         parts["summed_as"] = ["summed_as"]
-    caveats = [Event("caveat", "", _missed([name])) for name in idle]
-    return caveats + [Event("expected", part, _missed(options)) for part, options in parts.items() if options]
+    return idle + [event for part, options in parts.items() for event in _expecting(cell, part, options)]
+
+
+def _expecting(cell: "Cell", part: str, options: list[str]) -> list[Event]:
+    """That a part acts, by which some options do: those that the user gave must, and defaults should."""
+    given = [name for name in options if name in {*cell.given, *cell.tune, *cell.grid}]
+    defaults = [name for name in options if name not in given]
+    required = [Event("required", part, _missed(given))] if given else []
+    return required + ([Event("expected", part, _missed(defaults))] if defaults else [])
 
 
 def of_metrics(metrics: Mapping[str, Any]) -> list[Event]:
@@ -171,14 +179,16 @@ def _watched_in_python(cell: "Cell", algorithm: Algorithm) -> Algorithm:
         if "traffic" in metrics and has_cohort and np.sum(metrics["traffic"].ids >= 0) > len(cohort.ids):
             events.append(Event("caveat", "", "it asks more clients in a round than the cohort has"))
         if "traffic" in metrics and length and metrics.get("steps"):
-            events += _of_length(cohort, metrics, _missed(length), is_asked=Event("acted", "length asked") in events)
+            events += _of_length(
+                cohort, metrics, _expecting(cell, "length", length), is_asked=Event("acted", "length asked") in events
+            )
         _effects.report([*events, *always])
         return state, metrics
 
     return _declaration.wrapped(algorithm, round=round_fn)
 
 
-def _of_length(cohort: Cohort, metrics: Mapping[str, Any], text: str, *, is_asked: bool) -> list[Event]:
+def _of_length(cohort: Cohort, metrics: Mapping[str, Any], expecting: list[Event], *, is_asked: bool) -> list[Event]:
     """Whether clients have taken the sampler's steps. To give them others, a round asks the work for its own."""
     ids, up = metrics["traffic"][:2]
     replied = ids[up > 0]
@@ -186,7 +196,7 @@ def _of_length(cohort: Cohort, metrics: Mapping[str, Any], text: str, *, is_aske
     if metrics["steps"] == drawn:
         return [Event("acted", "length")]
     is_cut = np.any(up == 0) or not np.isin(replied, cohort.ids).all()  # as by a deadline; nothing follows then
-    return [Event("expected", "length", text)] if is_asked and not is_cut else []
+    return expecting if is_asked and not is_cut else []
 
 
 WITNESS = Wrapper(_parts)

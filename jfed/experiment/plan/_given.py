@@ -16,7 +16,6 @@ from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment.plan import _routing
 from jfed.local import _batching
-from jfed.messages import DoubtfulComparison, warn
 
 if TYPE_CHECKING:
     from jfed.experiment.cell import Cell
@@ -75,7 +74,7 @@ def _table_of_cohorts(cohorts: Any) -> np.ndarray:
 
 
 def check(cell: "Cell") -> None:
-    """Refuses cohorts and batches that do not fit the clients and the rounds, and warns of clients without a batch."""
+    """Refuses cohorts and batches that do not fit the clients and the rounds, and clients without a batch."""
     has_cohorts = cell.has_given_cohorts
     if has_cohorts:
         _check_cohorts(cell.values["cohorts"], cell.rounds, cell.clients.number)
@@ -85,11 +84,9 @@ def check(cell: "Cell") -> None:
     work = cell.first().protected_arguments()["work"]
     steps = np.where(sizes > 0, work.steps(jnp.asarray(sizes)), 0)
     if idle := int(np.sum((sizes > 0) & (steps == 0))):
-        warn(
-            DoubtfulComparison,
+        raise ValueError(
             f"compare(drop_last=True): {idle} of {len(sizes)} clients have less than a batch of examples, so they "
-            "never train",
-            "Use a smaller batch_size, or leave drop_last out",
+            "would never train. Use a smaller batch_size, or leave drop_last out."
         )
     if "batches" not in cell.recipe:
         return

@@ -89,7 +89,7 @@ def _orders(cells: Sequence[Cell], metric: str, stated_by_user: Any) -> dict[str
 
 
 def show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, Callable]) -> None:
-    """Says so if an order that jfed has guessed chooses a value, a round or the time to a target."""
+    """Says which order chooses a value, a round or the time to a target, and refuses to choose without one."""
     decides = any(cell.tune or cell.target is not None or (cell.grid and not cell.pick) for cell in cells)
     decides = decides or goal.result == "validation"
     has_own_metrics = any(cell.given & {"metrics", "evaluate"} or cell.workload.scored.metrics for cell in cells)
@@ -99,9 +99,7 @@ def show_guessed_order(cells: Sequence[Cell], goal: Goal, stated: Mapping[str, C
             "higher is better, min that lower is). Give `order` if that is wrong."
         )
     if goal.order is None and decides:
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"compare(metric={goal.metric!r}): jfed does not know this metric, and assumes that higher values are "
-            "better",
-            "Give order=max if that is right, or order=min if lower values are better",
+        raise ValueError(
+            f"compare(metric={goal.metric!r}): jfed does not know whether higher or lower values of this metric are "
+            "better. Give order=max or order=min."
         )

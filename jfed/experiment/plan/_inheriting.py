@@ -40,13 +40,13 @@ def heir_of(cell: Cell, *, samples_peers: bool) -> Heir | None:
 
 
 def warn(cell: Cell) -> None:
-    """Warns of what the method of a planned cell cannot inherit."""
+    """Refuses what the method of a planned cell cannot inherit."""
     if _by_name.is_as_it_comes(cell.method) or _is_strategy(cell) or not cell.inherits:
         return
     algorithm, _ = _made(cell)
     if algorithm is not None:
         _check_hidden(cell, algorithm)
-        _warn_of_other_methods(cell)
+        _check_other_methods(cell)
 
 
 def changes_wrapped_round(cell: Cell) -> bool:
@@ -115,7 +115,7 @@ def _of_test(declared: declare.Method, algorithm: Algorithm) -> tuple:
 
 
 def _check_hidden(cell: Cell, algorithm: Algorithm) -> None:
-    """Warns if an algorithm that is made by hand is trained or tested otherwise than the method inside it."""
+    """Refuses a hand-built algorithm that would be trained or tested otherwise than the method inside it."""
     for inner in _undeclared.hidden_in(algorithm):
         if inner.in_python:
             raise ValueError(
@@ -126,25 +126,22 @@ def _check_hidden(cell: Cell, algorithm: Algorithm) -> None:
         has_other_test = cell.evaluate is None and _kinds(declared, algorithm) != _kinds(cell.declared, algorithm)
         notes_training = dataclasses.replace(cell, declared=declared)._notes_training(inner, algorithm)
         if has_other_test or notes_training or _of_training(declared) != _of_training(cell.declared):
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare: {cell.label} hides {inner.name} inside a hand-built Algorithm, so it is not trained and "
-                f"tested as {inner.name} would be",
-                _undeclared.FIX,
+            raise ValueError(
+                f"compare: {cell.label} hides {inner.name} inside a hand-built Algorithm, so it would not be trained "
+                f"and tested as {inner.name} is. {_undeclared.FIX}."
             )
 
 
-def _warn_of_other_methods(cell: Cell) -> None:
+def _check_other_methods(cell: Cell) -> None:
     """A cell has one test, that of the first values to try."""
     for values in list(cell.programs({**cell.tune, **cell.grid}))[1:]:
         algorithm, calls = _made(dataclasses.replace(cell.first().with_values(values), tune={}, grid={}))
         if algorithm is not None and _kinds(_inherited(cell, calls), algorithm) != _kinds(cell.declared, algorithm):
             tried = ", ".join(f"{name}={value}" for name, value in values.items())
-            messages.warn(
-                messages.DoubtfulComparison,
+            raise ValueError(
                 f"compare: with {tried}, {cell.label} returns a method that is trained or tested otherwise than with "
-                "the first values in `tune` or `grid`, but jfed treats all values like the first",
-                "To compare these values, give them as `settings` instead",
+                "the first values in `tune` or `grid`, and all of them share one test. To compare these "
+                "values, give them as `settings` instead."
             )
 
 

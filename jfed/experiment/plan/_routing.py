@@ -169,7 +169,7 @@ def with_call_options(design: Design, options: Values, of_reader: Sequence[str])
 
 
 def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence[str]) -> None:
-    """Warns of each shared value that is a function's argument, and that other cells would take for an option.
+    """Refuses each shared value that is a function's argument, and that other cells would take for an option.
 
     Args:
       design: of the comparison.
@@ -201,12 +201,9 @@ def report_collisions(design: Design, cells: Sequence[Cell], of_reader: Sequence
             messages.note(f"{what}, and does not act as compare's own option of that name.")
             continue
         is_by_method = OPTIONS[name].owner not in ("call", "reader") and name != "problem"
-        fix = f"give the value to each method that needs it, as in METHOD:{name}=VALUE"
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"{what}, so {', '.join(losers[name])} will run without this option",
-            fix if is_by_method else f"{fix}, or rename that argument if you mean compare's own option",
-        )
+        fix = f"Give the value to each method that needs it, as in METHOD:{name}=VALUE"
+        fix += "" if is_by_method else ", or rename that argument if you mean compare's own option"
+        raise ValueError(f"{what}, so {', '.join(losers[name])} would run without this option. {fix}.")
 
 
 def _arguments(levels: Iterable[Values]) -> set[str]:
@@ -266,24 +263,21 @@ def _note_unused_rate(cell: Cell, routes: Routed) -> None:
 
 def _check_every(cell: Cell, of_setting: Mapping[str, Any]) -> None:
     if "every" in of_setting and "every" in _by_name.named(cell.method):
-        messages.warn(
-            messages.DoubtfulComparison,
-            "compare(settings): `every` in a setting is the number of rounds between evaluations, not the argument of "
-            f"{cell.label} with the same name",
-            "To vary the method's argument, list the method once for each value, as in METHOD:every=2",
+        raise ValueError(
+            "compare(settings): `every` in a setting may be the number of rounds between evaluations, or the "
+            f"argument of {cell.label} with the same name. To vary the method's argument, list the method once for "
+            "each value, as in METHOD:every=2; to set the evaluations, give `every` to compare itself."
         )
 
 
 def _check_strategy(cell: Cell, lost: set[str]) -> None:
-    """Warns of shared values that a strategy takes, and has left to another function."""
+    """Refuses shared values that a strategy takes, and has left to another function."""
     for name in sorted(lost & _OF_STRATEGIES & _by_name.takes(cell.method) - cell.declared.usual.keys()):
         if cell.declared.is_strategy and not (name == "optimizer" and "client_optimizer" in cell.given):
-            messages.warn(
-                messages.DoubtfulComparison,
+            raise ValueError(
                 f"compare({name}=...): one of your functions has an argument `{name}`, so the value goes to that "
-                f"function and not to {cell.label}",
-                "If your function is a strategy too, decorate it with @declare.strategy(NAME). Otherwise write "
-                f"{cell.label}:{name}=VALUE",
+                f"function and not to {cell.label}. If your function is a strategy too, decorate it with "
+                f"@declare.strategy(NAME). Otherwise write {cell.label}:{name}=VALUE."
             )
 
 

@@ -381,10 +381,8 @@ def _check_augment(cell: Cell, population: Population) -> None:
             and x.dtype != np.uint8
             and not -1e-5 <= x.min() <= x.max() <= 1 + 1e-5
         ):
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 "compare(augment): colour_jitter clips floats to [0, 1], but these images have values outside that "
-                "range",
-                "Give the images as uint8 or as floats in [0, 1], and use standardise=True to standardise them inside "
-                "the model",
+                "range. Give the images as uint8 or as floats in [0, 1], and use standardise=True to standardise them "
+                "inside the model."
             )

@@ -42,7 +42,7 @@ class FixedArrays(_buffers.Constants):
         return module
 
     def check_call(self, module: Any, given: dict[tuple, Any], call: Callable[[Any], Any]) -> None:
-        """Warns if a call has changed one of them.
+        """Refuses a call that has changed one of them.
 
         Args:
           module: after the call.
@@ -60,7 +60,7 @@ class FixedArrays(_buffers.Constants):
             return [_of_module(copy)[path] for path in replaced]
 
         if replaced:
-            self.warn_of_changes(replaced, after_call, _TO_SOW)
+            self.check_unchanged(replaced, after_call, _TO_SOW)
 
     def _arrays_and_params(self, key: jax.Array) -> tuple[dict[tuple, Any], Tree]:
         nnx, module = _flax.package("nnx"), self.module(key)
@@ -84,7 +84,7 @@ class FixedCollections(_buffers.Constants):
         return self._with_arrays(self.values()) if self._shapes else {}
 
     def check_call(self, before: dict[str, Tree], after: dict[str, Tree], call: Callable) -> None:
-        """Warns if a call has changed one of them.
+        """Refuses a call that has changed one of them.
 
         Args:
           before: the collections that it was given.
@@ -99,7 +99,7 @@ class FixedCollections(_buffers.Constants):
             return [changed[path] for path in replaced]
 
         if replaced:
-            self.warn_of_changes(replaced, after_call, _TO_SOW)
+            self.check_unchanged(replaced, after_call, _TO_SOW)
 
     def _with_arrays(self, arrays: dict[tuple, Any]) -> dict[str, Tree]:
         return jax.tree.map_with_path(lambda path, _: arrays[_buffers.names_in(path)], self._shapes)

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _stopwatch, _torch, messages
+from jfed import _sizes, _stopwatch, _torch
 from jfed._user_code import _python_state, _variables
 from jfed.core import Tree
 from jfed.models._from_torch import agreement, exporting, graph, initial, lines, padding, probe, trial
@@ -156,7 +156,7 @@ class _Loss:
             return graph.Graph(caller, self._example(rows), self._converted.table)
 
     def _padded(self, training: bool, rows: int) -> Callable:
-        """The graph that leaves out padding rows; the plain one, with a warning, if that fails."""
+        """The graph that leaves out padding rows."""
         plain = self.graph(training, rows)
         if rows == 1:
             return plain
@@ -167,14 +167,11 @@ class _Loss:
             elif training and not self.graph(False, rows).draws:  # it has dropout
                 self._check_short_batch(padding.Padded(functools.partial(self.graph, False), rows), False, rows)
         except (padding.Unmasked, lines.NotConverted) as error:
-            messages.warn(
-                messages.DoubtfulTraining,
-                "torch_loss: a client's last batch is padded with copies of one example, which count in this loss. "
-                f"jfed cannot exclude them, since {str(error).removeprefix('from_torch: ').partition('. ')[0]}",
-                "Reduce over the batch only with sum, mean or a matrix product, or use a batch size that divides "
-                "every client's number of examples",
-            )
-            return plain
+            raise ValueError(
+                "torch_loss: a short batch is padded with copies of one example, which would count in this loss. jfed "
+                f"cannot exclude them, since {str(error).removeprefix('from_torch: ').partition('. ')[0]}. Reduce over "
+                "the batch only with sum, mean or a matrix product, or give drop_last=True."
+            ) from None
         return padded
 
     def _check_short_batch(self, padded: padding.Padded, training: bool, rows: int) -> None:
@@ -234,7 +231,8 @@ class Losses:
             old |= {name: x for name, x in named.items() if name in updates and copy.is_trained}
             arrays |= named if copy.is_trained else jax.lax.stop_gradient(named)
         arrays, inputs = agreement.guarded(loss.doubts, training, arrays | jax.lax.stop_gradient(old), inputs)
-        (value, *terms), new = loss.padded(training, rows)(arrays, inputs, key, real | ~jnp.any(real))
+        program = loss.graph if _sizes.full_batches.value else loss.padded
+        (value, *terms), new = program(training, rows)(arrays, inputs, key, real | ~jnp.any(real))
         if old:
             value = measure(value, old, {name: new[name] for name in old})
         return value, dict(zip(loss.terms, terms, strict=True))

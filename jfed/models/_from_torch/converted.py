@@ -244,17 +244,16 @@ class Converted:
         return {name: _torch.array(tensors[name]) for name in self._own}
 
     def _check_frozen_copies(self) -> None:
-        """Warns if a constant, such as a teacher's weight, starts as a copy of a parameter that each seed draws."""
+        """Refuses a constant, such as a teacher's weight, that starts as a copy of a parameter that each seed draws."""
         frozen = {x.flat[:100].tobytes(): name for name, x in self._fixed.items() if x.size and np.any(x != x.flat[0])}
         starts = {name: _torch.array(x.flatten()[:100]).tobytes() for name, x in self._own.items()}
         copies = {name: frozen[start] for name, start in starts.items() if start in frozen}
         drawn = self._drawn(1) if copies else {}
         if apart := [name for name in copies if drawn[name].flat[:100].tobytes() != starts[name]]:
-            messages.warn(
-                messages.DoubtfulModel,
+            raise ValueError(
                 f"from_torch: {copies[apart[0]]} is a frozen copy of {apart[0]}, but each seed initialises only "
-                f"{apart[0]} again, so the two will start with different values",
-                "To keep them equal, pass an instance of the module instead of its class, with pretrained=True",
+                f"{apart[0]} again, so the two would start with different values. To keep them equal, pass an instance "
+                "of the module instead of its class, with pretrained=True."
             )
 
     def _materialised(self, module: torch.nn.Module) -> torch.nn.Module:

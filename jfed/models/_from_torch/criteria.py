@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from jfed import _torch, _validate, messages
+from jfed import _torch, _validate
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.models._from_torch import exporting, graph, initial, lines, probe
@@ -131,12 +131,10 @@ class _Criterion:
             )
         tolerance = max(1e-5, 4 * torch.finfo(whole.dtype).eps)
         if not summed and not torch.isclose(torch.stack(each).mean(), whole, rtol=tolerance):
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 "torch_loss: jfed minimises the mean of the per-example losses, but this criterion's loss of a batch "
-                "is not the mean of those losses",
-                "Use reduction='mean', use nn.CrossEntropyLoss if you need class weights or ignored labels, or write "
-                "the loss in JAX",
+                "is not the mean of those losses. Use reduction='mean', use nn.CrossEntropyLoss if you need class "
+                "weights or ignored labels, or write the loss in JAX."
             )
         return _Exported(exported, {name: _torch.array(x) for name, x in exporting.tensors_of(module).items()}, copies)
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from jfed import _torch, messages
+from jfed import _torch
 from jfed.models._from_torch import exporting, initial, lines
 
 _BY_DETACH = (
@@ -63,10 +63,9 @@ def check_training(module: torch.nn.Module, call: Callable, tensors: Sequence[to
                 "random numbers with torch.rand"
             )
     if changing := [name for name, x in _numbers(trained).items() if numbers.get(name) != x]:
-        messages.warn(
-            messages.DoubtfulModel,
-            f"from_torch: the attribute {changing[0]} changes with each call in PyTorch, but will stay fixed in JAX",
-            "If the output depends on this attribute, make it a float buffer. Otherwise remove the attribute",
+        raise ValueError(
+            f"from_torch: the attribute {changing[0]} changes with each call in PyTorch, but would stay fixed in JAX. "
+            "If the output depends on this attribute, make it a float buffer. Otherwise remove the attribute."
         )
 
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _terminal, _unread, messages
+from jfed import _hub, _machine, _terminal, _unread
 from jfed._distributed import _processes
 from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
@@ -110,12 +110,10 @@ class Files(NamedTuple):
         if claimed and claimed[0] in complete:
             return claimed[0]
         if not claimed and any(name.startswith(f"{self.kind.name}For") for name in named):
-            messages.warn(
-                messages.DoubtfulModel,
-                f"{self.where}: jfed does not support the head of {named[0]}, so the model is loaded without that head",
-                "To add a new classification head, pass classes=",
+            raise ValueError(
+                f"{self.where}: jfed does not support the head of {named[0]}. To add a new classification head in its "
+                "place, pass classes=."
             )
-            return "tokens" if "tokens" in complete else "none"
         if claimed and (claimed[0] in CLASSIFIERS or (architecture.causal and not complete)):
             raise ValueError(
                 f"{self.where}: the weight files lack the head of {named[0]}. To add a new classification head, give "

@@ -207,9 +207,9 @@ def pretrained(
     qwix quantises the matrices one at a time, and each is dequantised only for its own product. Every 64 weights share
     a scale in float32, and embeddings and heads keep `dtype`. Quantised matrices support `jax.grad`, but not `jax.jvp`.
 
-    The MLP of DINOv2-giant is refused. A head for multiple choice or a sentence encoder's `LSTM` step is left out with
-    a warning, and gives no predictions. A sentence encoder's `Dense` modules are frozen, even when all parameters are
-    trained, and need safetensors files.
+    The MLP of DINOv2-giant is refused. A head for multiple choice needs `classes`, which replaces it, and a sentence
+    encoder's `LSTM` step is left out with a warning. A sentence encoder's `Dense` modules are frozen, even when all
+    parameters are trained, and need safetensors files.
 
     If another program has filled the cache, jfed asks the hub what is missing; without an answer in 5 s, it uses the
     cache and warns. Missing files are downloaded or named, and the error for a damaged one names the command that
@@ -264,7 +264,7 @@ def pretrained(
             f"{where}: the folder has no model at its top level, so jfed loads the earlier model in {folder}",
             "To load the adapter that was saved over it, call models.load_adapter",
         )
-    config = _config(where, folder)
+    config = _config(where, folder, ignore_adapter=ignore_adapter)
     preprocessor = _images.settings_in(folder)
     if _resnets.is_resnet(config):
         if bits or new_head != "classes":
@@ -286,8 +286,10 @@ def pretrained(
     files, architecture, folder = _files_of(where, name, revision, config, preprocessor, side)
     architecture = architecture._replace(head=new_head if names else files.head(architecture), dropout=dropout)
     if head not in (None, architecture.head):
-        kept = f"{where}: without classes=, head={head!r} makes no new head, so the model keeps its pretrained head"
-        messages.warn(messages.Notice, kept, "Pass classes= too for a new head, or remove the head argument")
+        raise ValueError(
+            f"{where}: without classes=, head={head!r} makes no new head. Pass classes= too for a new head, or remove "
+            "the head argument to keep the pretrained one."
+        )
     if architecture.head not in CLASSIFIERS:
         architecture = architecture._replace(sentence=_sentences.steps_of(where, folder, name, revision))
     published, new, unused = files.read(architecture, dtype, bits, len(names), _explicit.automatic(mesh))
@@ -403,18 +405,14 @@ def _class_names(classes: Any, head: str) -> tuple[str, ...]:
     return names
 
 
-def _config(where: str, folder: Path) -> dict[str, Any]:
+def _config(where: str, folder: Path, *, ignore_adapter: bool) -> dict[str, Any]:
     """The content of config.json, unless the folder is that of an adapter."""
     if (folder / "adapter_config.json").exists():
         if not _hub.has_config(folder):
             raise ValueError(f"{where}: this is a PEFT adapter, not a whole model. Load it with models.load_adapter.")
-        messages.warn(
-            AdapterNotApplied,
-            f"{where}: the folder also contains a PEFT adapter, which is not applied to the model",
-            "To apply the adapter, load the folder with models.load_adapter",
-        )
+        if not ignore_adapter:
+            raise ValueError(
+                f"{where}: the folder has both a model and a PEFT adapter, which may or may not be merged into it. "
+                "Load it with models.load_adapter to apply the adapter, or give ignore_adapter=True."
+            )
     return _hub.settings(_hub.needed(where, folder / "config.json"))
-
-
-class AdapterNotApplied(messages.Notice):
-    """A folder holds an adapter beside a model's weights, in which it may or may not be merged."""

@@ -7,7 +7,6 @@ import dataclasses
 import json
 import os
 import re
-import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _machine, _validate, messages, tree
+from jfed import _hub, _machine, _validate, tree
 from jfed._storage import _formats
 from jfed.core import Tree
 from jfed.models import parts
@@ -23,7 +22,7 @@ from jfed.models.published import _images, _quantised, _sentences, _sharding, _w
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config
 from jfed.models.published._weights import EMBEDDING, HEAD_TABLE
-from jfed.models.published.loading import AdapterNotApplied, Pretrained, pretrained
+from jfed.models.published.loading import Pretrained, pretrained
 
 TASKS = {"classes": "SEQ_CLS", "token classes": "TOKEN_CLS", "answers": "QUESTION_ANS"}
 """PEFT's name for the task of each head."""
@@ -95,11 +94,9 @@ def load_adapter(
         model = dataclasses.replace(model, architecture=model.architecture._replace(sentence=steps))
     arrays, pairs, whole = _placed(where, model, config, tensors, _owners(folder))
     if drawn := [path for path in model.new if path not in whole and not options.get("classes")]:
-        messages.warn(
-            messages.DoubtfulModel,
-            f"{where}: neither the adapter nor its base model contains {drawn[0]}, so this parameter is initialised "
-            "at random",
-            "Fine-tune the model before you use its predictions",
+        raise ValueError(
+            f"{where}: neither the adapter nor its base model contains {drawn[0]}. Pass classes= to add a new head, "
+            "and fine-tune the model."
         )
 
     rank = max(len(pair.b) for pair in pairs.values())
@@ -144,10 +141,9 @@ def _tensors(folder: Path) -> dict[str, np.ndarray]:
     """The adapter's tensors, by their names without PEFT's wrappers."""
     path = folder / _hub.ADAPTER[0]
     if path.with_suffix(".bin").is_file() and path.with_suffix(".bin").stat().st_mtime > path.stat().st_mtime:
-        messages.warn(
-            messages.DoubtfulModel,
-            f"jfed loads {path}, and not the newer .bin file beside it",
-            "If the .bin file has the weights you want, convert it to safetensors. Otherwise delete the .bin file",
+        raise ValueError(
+            f"load_adapter: {path} is older than the .bin file beside it. If the .bin file has the weights you want, "
+            "convert it to safetensors. Otherwise delete the .bin file."
         )
     tensors, found = _weights.in_file(path), {}
     if not tensors or any(0 in stored.shape for stored in tensors.values()):
@@ -202,8 +198,7 @@ def _base_model(
     if last_layer is not None:
         names = _hub.class_names(adapted | {"num_labels": len(last_layer)})
         implied |= {"head": head, "classes": names if len(set(names)) == len(names) > 1 else len(names)}
-    with warnings.catch_warnings(action="ignore", category=AdapterNotApplied):
-        model, _ = pretrained(base, revision=revision, **implied | options)
+    model, _ = pretrained(base, revision=revision, ignore_adapter=True, **implied | options)
     if config.get("task_type") in TASKS.values() and model.architecture.head not in CLASSIFIERS:
         raise ValueError(
             f"{where}: this classification adapter was saved without its head. Pass classes= to add a new head, and "

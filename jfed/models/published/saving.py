@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate, messages, tree
+from jfed import _hub, _validate, tree
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.core import Tree
@@ -38,7 +38,6 @@ from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
 
 _SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_config.json")
-_ROUNDED = 0.1  # of the change that LoRA makes; a larger error of rounding is worth a warning
 _SAVE_OTHERS = "Save the parameters of any other model with jfed.checkpoint.save(folder, step, params)"
 
 
@@ -68,14 +67,13 @@ def save_pretrained(
     The host holds one tensor at a time. If the model is split over several processes, all must call this; the first
     then writes, and needs the memory of its host for the whole model.
 
-    The subfolder for an earlier adapter is `previous_adapter`. A warning says if merging into bfloat16 rounds changes
-    away.
+    The subfolder for an earlier adapter is `previous_adapter`.
 
     Args:
       folder: where to write.
       model: a transformer of `pretrained`, or a PEFT module of one. Quantised matrices are written unpacked.
       params: those of `model`.
-      dtype: of the written tensors; by default the model's. `jnp.float32` keeps changes that bfloat16 rounds away.
+      dtype: of the written tensors; by default the model's, or float32 with LoRA, whose changes bfloat16 rounds away.
       end: further tokens at which transformers is to stop, besides the model's and the tokenizer's own. Give
         `tokenizer.ends` if a base model has learned to end turns as its chat template does.
       tokenizer: the name or folder of the tokenizer and chat template used in training, if not the model's own.
@@ -102,6 +100,7 @@ def save_pretrained(
         options = {"dtype": dtype, "end": end, "tokenizer": tokenizer}
         return Path(_processes.by_first("export", lambda: str(save_pretrained(folder, model, params, **options))))
     arrays, factors = _arrays_and_factors(whole(params))
+    dtype = jnp.float32 if dtype is None and factors else dtype
     places = _places(where, base, arrays)
     ends = _checked_ends(end, len(arrays.get(_weights.EMBEDDING, ())))
     if dtype is not None and isinstance(model, Part):  # as they are trained, before a forward pass rounds them
@@ -124,7 +123,6 @@ def save_pretrained(
             _write_padding(target, base)
         if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
             _write_ends(target, ends)
-    merged.warn_of_rounding()
     return target
 
 
@@ -250,27 +248,13 @@ class _Merged:
 
     def __init__(self, arrays: dict[str, Any], factors: dict[str, Factors], dtype: Any):
         self.arrays, self._factors, self._dtype = arrays, factors, dtype
-        self._changed = self._lost = 0.0
 
     def __call__(self, path: str) -> np.ndarray:
         x = _sharding.on_host(_quantised.unpacked(self.arrays[path]))
         changes = [np.asarray(one.change()) for name, one in self._factors.items() if _kernel_of(name) == path]
         if not changes:
             return np.asarray(x, self._dtype)
-        exact = np.asarray(x, np.float32) + sum(changes)
-        rounded = exact.astype(self._dtype or x.dtype)
-        self._changed += np.square(sum(changes)).sum()
-        self._lost += np.square(rounded - exact).sum()
-        return rounded
-
-    def warn_of_rounding(self) -> None:
-        if self._lost > _ROUNDED**2 * self._changed:
-            messages.warn(
-                messages.DoubtfulModel,
-                "save_pretrained: rounding the merged weights to bfloat16 changes the LoRA update by "
-                f"{(self._lost / self._changed) ** 0.5:.0%}",
-                "Give dtype=jnp.float32, or save the adapter unmerged with models.save_adapter",
-            )
+        return (np.asarray(x, np.float32) + sum(changes)).astype(self._dtype)
 
 
 def _tensors(model: Pretrained, places: dict[str, kinds.Tensor], merged: _Merged) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _validate, messages
+from jfed import _validate
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed.core import Tree
@@ -94,18 +94,16 @@ def unfilled(loss: Callable) -> Callable:
 def check_parts(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
     """Checks that the mean over parts of a batch is the loss of the batch.
 
-    It never is for a sum, a `ValueError`. It may not be for batch normalisation or a mean over tokens, a warning.
+    It is not for a sum, for batch normalisation or for a mean over tokens, which are refused.
     """
     if influence_each_other(loss, params, batch, key):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"{where}(loss=...): in this loss the examples influence each other, or it is not a plain mean over them, "
-            f"so splitting a batch into {parts} parts changes its gradient",
-            "For a mean over tokens, let the loss return a pair (total, count). For batch normalisation and the like, "
-            "set separate=True to treat each part as a batch of its own",
+            f"so splitting a batch into {parts} parts changes its gradient. For a mean over tokens, let the loss "
+            "return a pair (total, count). For batch normalisation and the like, set separate=True to treat each part "
+            "as a batch of its own."
         )
-    else:
-        refuse_sum(where, loss, params, batch, key, parts)
+    refuse_sum(where, loss, params, batch, key, parts)
 
 
 def check_mean(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.Array, parts: int) -> None:
@@ -115,12 +113,10 @@ def check_mean(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
     returned = jax.eval_shape(loss, params, batch, key)
     is_one_number = isinstance(returned, jax.ShapeDtypeStruct) and returned.shape == ()
     if is_one_number and not has_running(params) and influence_each_other(loss, params, batch, key):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"{where}(loss=...): this loss is not a plain mean over its examples, so splitting a batch into {parts} "
-            "microbatches changes its gradient",
-            "Let the loss return one value per example, or a pair (total, count), such as the sum over tokens and "
-            "their number",
+            "microbatches changes its gradient. Let the loss return one value per example, or a pair (total, count), "
+            "such as the sum over tokens and their number."
         )
 
 
@@ -149,11 +145,10 @@ def refuse_sum(where: str, loss: Callable, params: Tree, batch: Tree, key: jax.A
 
 
 def check_rows(where: str, name: str, f: Callable, params: Tree, batch: Tree, parts: int) -> None:
-    """Warns if there are several parts, and examples influence each other in `f(params, batch)`."""
+    """Refuses several parts if examples influence each other in `f(params, batch)`."""
     if parts > 1 and influence_each_other(f, params, batch):
-        messages.warn(
-            messages.DoubtfulTraining,
+        raise ValueError(
             f"{where}: in the function {name}, the examples influence each other (as in batch normalisation), so "
-            f"splitting a batch into {parts} parts changes its gradient",
-            "Compute each example independently of the others, as layer normalisation does",
+            f"splitting a batch into {parts} parts changes its gradient. Compute each example independently of the "
+            "others, as layer normalisation does."
         )

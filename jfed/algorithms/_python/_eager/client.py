@@ -66,7 +66,6 @@ class Client:
             )
         self.arrays = Arrays(where, model, self.is_torch)
         self._for_torch = datasets.ForTorch(model) if self.is_torch else None
-        self._lost = set[str]()  # the attributes of which it has warned
         self._lacks_cuda, self._has_gpu = False, self.is_torch and devices.best().type != "cpu"
         for one in (function, test) if callable(test) else (function,):
             self._check_arguments(one, ("client",) * (one is test))
@@ -111,7 +110,7 @@ class Client:
             attributes, checksums = vars(returned), surroundings.checksums()
             reads_steps |= hasattr(returned, "fit") and _validate.takes(returned.fit, "steps")
             returned = arguments.call(returned.fit) if hasattr(returned, "fit") else _as_in_pfllib(returned, arguments)
-            self._warn_of_lost_changes(surroundings, checksums)
+            self._check_lost_changes(surroundings, checksums)
         if self.is_torch and _torch.package().initial_seed() != call.seed and not arguments.has("seed"):
             messages.warn(
                 messages.DoubtfulTraining,
@@ -172,19 +171,17 @@ class Client:
                     f"round. Give the class a method `fit` with the argument `{given[0]}`."
                 )
 
-    def _warn_of_lost_changes(self, surroundings: Surroundings, checksums: dict[str, remade.Checksum]) -> None:
-        """Warns if training has changed an attribute that the next round gets from the constructor again."""
+    def _check_lost_changes(self, surroundings: Surroundings, checksums: dict[str, remade.Checksum]) -> None:
+        """Refuses a change to an attribute that the next round gets from the constructor again."""
         for path, checksum in surroundings.checksums().items():
-            if checksum != checksums[path] and path not in self._lost:
-                self._lost.add(path)
+            if checksum != checksums[path]:
                 kind = type(surroundings.of_constructor()[path]).__name__
-                messages.warn(
-                    messages.DoubtfulTraining,
+                raise ValueError(
                     f"{self._where}: a client changes `self.{path}`, but jfed cannot store this {kind} between rounds, "
-                    "so each round begins with a new one and the change is lost",
-                    f"Create the {kind} in the method that trains, and keep what later rounds need as arrays",
+                    f"so the change would be lost. Create the {kind} in the method that trains, "
+                    "and keep what later rounds need as arrays."
                 )
-            elif not checksum.is_complete and path not in self._lost:
+            if not checksum.is_complete:
                 note_once(
                     f"{self._where}: jfed can neither store nor read `self.{path}`, so the client's constructor "
                     "creates it anew in each round. If it must persist between rounds, keep its contents as arrays."

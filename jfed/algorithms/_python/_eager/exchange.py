@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, messages, tree
+from jfed import _marks, tree
 from jfed._training import _effects, _exchanges, _keys
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._python import _arrays
@@ -118,21 +118,17 @@ class EagerClients(Clients):
         given = slot.id, int(self._round), slot.steps, seed, self._params, self._first, params, context, rows, stored
         result = method.client.trained(Call(*given))
         if slot.steps != method.steps_of(slot.size) and not result.reads_steps:
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 f"{method.where}: some clients should take a different number of local steps, as stragglers do, but "
-                "the client in plain Python does not read that number",
-                "Add the argument `steps` to the client, and train for that many steps",
+                "the client in plain Python does not read that number. Add the argument `steps` to the client, and "
+                "train for that many steps."
             )
-            _effects.caveat("its clients do all their work, also where they are to straggle")
         is_changed = attacks or (task.compressed and "uplink" in method.options)
         if is_changed and params is not None and result.weights is not None and result.first is None:
-            messages.warn(
-                messages.DoubtfulTraining,
+            raise ValueError(
                 f"{method.where}: a client returns weights with different names or shapes than it received, so its "
-                "update cannot be computed, and the uplink or attack has no effect",
-                "Return weights like those received, and put anything else in a second result, a dict of further "
-                "arrays",
+                "update cannot be computed, and the uplink or attack cannot act. Return weights like those "
+                "received, and put anything else in a second result, a dict of further arrays."
             )
         if attacks and attack.changes_update and result.further:
             note_once(

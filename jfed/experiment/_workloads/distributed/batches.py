@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _unread, _validate, declare, mesh, messages, tree
+from jfed import _machine, _marks, _unread, _validate, declare, mesh, tree
 from jfed._distributed import _processes, _virtual
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
@@ -364,23 +364,17 @@ def _steps_in_a_call(step: Algorithm, values: Values) -> int:
             "declare.strategy(steps=...) reads the number of steps from this argument, so give it a value",
         )
     if steps is None and "local_steps" in _by_name.takes(method):
-        messages.warn(
-            messages.DoubtfulComparison,
-            f"compare: {name} has an argument local_steps, but does not declare its steps, so each call of its round "
-            "gets one batch and counts as one step",
-            "Declare the steps of a call with @declare.strategy(NAME, steps='local_steps'), or with steps=1",
+        raise ValueError(
+            f"compare: {name} has an argument local_steps, but does not declare how many steps a call of its round "
+            "takes. Declare them with @declare.strategy(NAME, "
+            "steps='local_steps'), or with steps=1."
         )
     if steps is None or in_round % steps == 0:
         return steps or 1
-    found, fix = f"compare(local_steps={in_round}): {name} takes {steps} steps at a time", f"Give local_steps={steps}"
-    if declared.is_strategy:
-        raise ValueError(f"{found}. {fix}, or a multiple of {steps}.")
-    messages.warn(
-        messages.DoubtfulComparison,
-        f"{found}, which does not divide local_steps, so it takes {steps} times the steps of the other methods",
-        fix,
+    raise ValueError(
+        f"compare(local_steps={in_round}): {name} takes {steps} steps at a time. Give local_steps={steps}, or a "
+        f"multiple of {steps}."
     )
-    return 1
 
 
 def _work(
