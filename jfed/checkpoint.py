@@ -28,7 +28,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _offload, _validate, messages
+from jfed import _offload, _validate
 from jfed import tree as trees
 from jfed._checkpoints import additions, by_orbax, shards, steps, workers
 from jfed._distributed import _processes
@@ -378,13 +378,10 @@ def _own_pieces(body: dict[str, Any]) -> list[shards.Piece]:
     if by_process["processes"] == _processes.count():
         return shards.for_this_process(pieces, by_process["arrays"])
     name = body["leaves"][int(by_process["arrays"][0])]["path"] or "the tree"
-    messages.warn(
-        messages.DoubtfulTraining,
+    raise ValueError(
         f"restore: {name} differed between the {by_process['processes']} processes that saved it, but the number of "
-        "processes has changed, so every process now gets the value of process 0",
-        f"Resume with {by_process['processes']} processes to restore the value of each",
+        f"processes has changed. Restore it with {by_process['processes']} processes, which each get their own value."
     )
-    return pieces
 
 
 def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:

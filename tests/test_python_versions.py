@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from released import closures
 
-from jfed import messages
 from jfed._user_code import _variables
 from jfed.algorithms._python._references import References
 from jfed.experiment import _source_text
@@ -86,10 +85,12 @@ def of_python_3_11(tmp_path):
     return tmp_path
 
 
-def test_unedited_functions_resume_a_folder_of_python_3_11_and_a_closure_over_parts_of_python_warns(of_python_3_11):
-    with pytest.warns(messages.RunChanged, match="runs of closure .* or only the version of Python") as caught:
-        resumed = closures.losses(closures.METHODS, of_python_3_11 / "stored", 3)
-    assert sum(one.category is messages.RunChanged for one in caught) == 1
+def test_unedited_functions_resume_a_folder_of_python_3_11_and_a_closure_once_that_is_accepted(of_python_3_11):
+    folder = of_python_3_11 / "stored"
+    with pytest.raises(ValueError, match="closure has changed .* or only the version of Python"):
+        closures.losses(closures.METHODS, folder, 3)
+    closures.losses({"closure": closures.METHODS["closure"]}, folder, 3, accept_changes=True)
+    resumed = closures.losses(closures.METHODS, folder, 3)
     assert resumed == pytest.approx(closures.read_later(of_python_3_11), rel=1e-5)
 
 
@@ -107,8 +108,8 @@ def test_an_edited_function_does_not_resume_a_folder_of_python_3_11(name, of_pyt
         closures.losses(EDITED[name], of_python_3_11 / "stored", 3)
 
 
-def test_an_edit_that_only_the_closure_shows_gets_a_warning(of_python_3_11):
-    with pytest.warns(messages.RunChanged, match="a value in the closure of `method`"):
+def test_an_edit_that_only_the_closure_shows_is_refused(of_python_3_11):
+    with pytest.raises(ValueError, match="a value in the closure of `method`"):
         closures.losses({"options": closures.with_options({}, numbers=math)}, of_python_3_11 / "stored", 2)
 
 

@@ -288,25 +288,39 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
             report.read_comparison(folder / name)
 
 
+def faults_of(name, release):
+    """The words with which a folder is refused until its differences from today's runs are accepted."""
+    name = name.removesuffix("_killed")
+    if name in ("private_fleet", "dp_sgd", "secure_grid", "budgets") and release == "369394c":
+        return "defaults for privacy of jfed 0.6"
+    if name in ("two_seeds", "subroutine") and release in RELEASES[:5]:
+        return "the variables that your functions read"
+    if (name, release) == ("personal", "3ddd1f5"):
+        return "its runs (keep .* local|have no epoch)"
+    return {"flax_remat": "hidden/kernel.* for the head", "forget": "leave out the clients to forget"}.get(name)
+
+
 def resumed(folder, release, **changes):
-    """Resumes a folder under strict; those that hold a wrong or doubtful result say so, and go on as they began."""
-    if folder.name == "dp_fedavg":
-        with pytest.warns(messages.NoPrivacyGuarantee, match="default delta.* is 0.22 for 4 clients"):
-            return comparisons.compare(folder, **changes)
-    if folder.name.startswith("budgets") and release == "522a9e8":
-        with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
-            return comparisons.compare(folder, **changes)
-    if folder.name.startswith("flax_remat"):
-        with pytest.warns(messages.DoubtfulComparison, match="hidden/kernel.* for the head"):
-            return comparisons.compare(folder, **changes)
-    if (folder.name, release) == ("personal", "3ddd1f5"):
-        with pytest.warns(messages.DoubtfulComparison, match="the runs of fedrep have no epoch"):
-            warnings.filterwarnings("ignore", "fedrep.* the shared layers never train")
-            return comparisons.compare(folder, **changes)
-    return comparisons.compare(folder, strict=True, accept_changes=folder.name == "forget", **changes)
+    """Resumes a folder; one that holds a wrong or doubtful result goes on as it began once that is accepted."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "fedrep.* the shared layers never train|.*hardly any signal")
+        if faults := faults_of(folder.name, release):
+            with pytest.raises(ValueError, match=f"{faults}.*--accept-changes"):
+                comparisons.compare(folder, **changes)
+            assert "precede a change" in comparisons.compare(folder, accept_changes=True, **changes).caption
+        return comparisons.compare(folder, **changes)
 
 
-@pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in FOLDERS if one not in QUICK]))
+@pytest.mark.parametrize("release", RELEASES[5:])
+def test_runs_of_dp_fedavg_with_a_large_delta_are_trained_anew(compared):
+    with pytest.raises(ValueError, match=r"default delta of at most 1e-5\) since .* trained. To train it anew"):
+        comparisons.compare(compared[0] / "dp_fedavg", accept_changes=True)
+
+
+RESUMED = [one for one in FOLDERS if one[0] != "dp_fedavg"]
+
+
+@pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in RESUMED if one not in QUICK]))
 def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, release, compared):
     folder, ends = compared
     before = finished_rows(folder / name)
@@ -315,7 +329,7 @@ def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "release"), FOLDERS)
+@pytest.mark.parametrize(("name", "release"), RESUMED)
 def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
@@ -370,7 +384,7 @@ def test_a_paper_of_the_released_kit_repeats_itself_with_its_kept_code(paper_end
 def test_a_released_comparison_refuses_other_values_and_doubts_other_objects(compared):
     with pytest.raises(ValueError, match="decay was 0.9, is 0.8"):
         comparisons.compare(compared[0] / "rows", decay=0.8)
-    with pytest.raises(messages.RunChanged, match="the uplink of scaffold may differ"):
+    with pytest.raises(ValueError, match="perhaps its uplink"):
         comparisons.compare(compared[0] / "objects", uplink=compress.top_k(0.1))
 
 
@@ -416,7 +430,7 @@ def test_a_users_wrapper_has_a_checksum_of_its_own():
 )
 def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begun_in, pinned):
     (cell,) = cells_of([method])
-    assert _released.as_begun(cell, Description({}, None, begun_in=begun_in)).values == cell.values | pinned
+    assert _released.as_begun(cell, Description({}, None, begun_in=begun_in), []).values == cell.values | pinned
 
 
 def test_a_table_that_is_read_otherwise_now_is_refused_with_the_option_that_resumes_it(tmp_path):
@@ -435,7 +449,7 @@ def test_other_data_in_a_folder_of_an_earlier_reader_name_its_option(compared):
 
 @pytest.mark.parametrize("release", ["60c406b"])
 def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, monkeypatch):
-    comparisons.compare(compared[0] / "subroutine")
+    comparisons.compare(compared[0] / "subroutine", accept_changes=True)
     monkeypatch.setattr(comparisons, "DAMPING", 0.5)
     with pytest.raises(ValueError, match="DAMPING was 0.25, is 0.5"):
         comparisons.compare(compared[0] / "subroutine")
@@ -444,7 +458,7 @@ def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, 
 @pytest.mark.parametrize("release", ["60c406b"])
 def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(compared):
     assert not comparisons.compare(compared[0] / "forget", methods=["fedavg"]).warnings
-    with pytest.raises(messages.RunChanged, match="retrain .*leave out the clients to forget.*--accept-changes"):
+    with pytest.raises(ValueError, match="retrain .*leave out the clients to forget.*--accept-changes"):
         comparisons.compare(compared[0] / "forget")
 
 
@@ -468,9 +482,10 @@ def test_a_users_arguments_may_have_the_names_of_later_options(compared):
 def test_wrapped_methods_of_0_7_go_on_as_they_began_until_they_are_trained_anew(tmp_path):
     shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
     later, out = json.loads((tmp_path / "later.json").read_text()), tmp_path / "stored"
-    with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method") as caught:
-        resumed = wrappers.results(wrappers.INHERITING | wrappers.UNCHANGED, out, 3, resume=True)
-    assert sum(one.category is messages.RunChanged for one in caught) == len(wrappers.INHERITING)
+    with pytest.raises(ValueError, match="tests a wrapped method as that method"):
+        wrappers.results(wrappers.INHERITING, out, 3, resume=True)
+    wrappers.results(wrappers.INHERITING, out, 3, resume=True, accept_changes=True)
+    resumed = wrappers.results(wrappers.INHERITING | wrappers.UNCHANGED, out, 3, resume=True)
     for label, numbers in later.items():
         np.testing.assert_allclose(resumed[label], numbers, rtol=1e-5)
 
@@ -487,8 +502,7 @@ def test_a_wrapped_method_of_0_7_goes_on_with_a_value_that_its_baseline_refuses(
     for methods, options in (wrappers.REFUSED, {"retrain_changed": True}), ({"new": wrappers.pooled}, {}):
         with pytest.raises(ValueError, match="cohort=.*not used by any method"):
             wrappers.results(methods, out, 3, resume=True, **options)
-    with pytest.warns(messages.RunChanged, match="tests a wrapped method as that method"):
-        resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True)
+    resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True, accept_changes=True)
     np.testing.assert_allclose(resumed["pooled"], further["pooled"], rtol=1e-5)
 
 

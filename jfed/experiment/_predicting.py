@@ -102,14 +102,10 @@ def _folder_of_model(folder: Path, method: str | None, setting: str | None, seed
             fault = "no run in this folder has the method and setting that you give"
         raise ValueError(f"{where}: {fault}. {fix}.")
     held = seed_folder(chosen[0].folder if chosen else folder, seed)
-    if not (held / kept.FILE).exists():
-        if not chosen:
-            fix = "Give the --out folder of a comparison that ran with --keep-models"
-        elif seed not in range(chosen[0].seeds):
-            fix = f"Give a --seed from 0 to {chosen[0].seeds - 1}"
-        else:
-            fix = "Resume the comparison with --keep-models"
-        raise ValueError(f"{where}: it has kept no model of seed {seed}. {fix}.")
+    if chosen:
+        kept.check(where, folder, chosen[0], seed)
+    elif not (held / kept.FILE).exists():
+        raise ValueError(f"{where}: it has kept no model of seed {seed}. Give the --out folder of a comparison.")
     return held
 
 

@@ -3,6 +3,7 @@
 `models.npz` in the folder of a run is a file of numpy. It has an array for each parameter, under `global/PATH` for the
 global model and under `ID/PATH` for the model of a client. 16-bit floats are stored as float32. `blueprint.json`
 beside it says how the model was built when these were trained, and `encoding.json` what its inputs and outputs mean.
+Under differential privacy the models of clients lie in `personal_models.npz`, since no epsilon covers them.
 
 A folder with only `models.npz`, `blueprint.json` and `rules.json` holds one model of a table, and no run.
 """
@@ -20,26 +21,39 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, _unread, declare, tree
+from jfed import _offload, _unread, declare, report, tree
 from jfed._gpu import compiler
 from jfed._jax.equality.arrays import fetched
 from jfed._storage import _files, _snapshots
 from jfed.core import Population, Tree
 from jfed.experiment import _released
+from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment._workloads import choice
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
-from jfed.report._cells import key_of, seed_folder
+from jfed.experiment.training import _stopping
+from jfed.report._cells import Plan, final_summary, key_of, seed_folder
 from jfed.report._folder import _plain
+from jfed.report._orders import order_of
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.table import Rules
 
 FILE = "models.npz"
+OF_CLIENTS = "personal_models.npz"
+_CONTENTS = "model_round.json"
 _BLUEPRINT = "blueprint.json"
 _GLOBAL = "global"
+
+
+class Contents(NamedTuple):
+    """What the folder of a run says about its models."""
+
+    round: int | None = None  # None if it does not say so
+    is_asked: bool = True  # False if they are kept by default
+    is_whole: bool = True  # False if those of clients are left out
 
 
 class _Start(NamedTuple):
@@ -61,8 +75,17 @@ class _Loaded(_Pair):
     start: _Start
 
 
-def write(folder: Path, made: Made, declared: declare.Method, state: Tree, population: Population) -> None:
-    """Writes the global model of a state, or the average of its peers, and the personal model of each client.
+def write(
+    folder: Path,
+    made: Made,
+    declared: declare.Method,
+    state: Tree,
+    population: Population,
+    *,
+    clients: int | None = None,
+    apart: bool = False,
+) -> None:
+    """Writes the global model of a state, or the average of its peers, and the personal or adapted model of clients.
 
     Args:
       folder: of the run.
@@ -70,27 +93,82 @@ def write(folder: Path, made: Made, declared: declare.Method, state: Tree, popul
       declared: its method's declaration, which says whether it has a global model.
       state: after the last round.
       population: the clients or peers.
+      clients: how many of them have their model written; by default all.
+      apart: whether these go into a file of their own.
     """
-    algorithm = made.algorithm
-    with _writing(folder) as add:
+    algorithm, adapted = made.algorithm, made.evaluation.adapted
+    params = functools.cache(lambda: made.global_model(state, population))
+    numbers = range(len(population.size) if clients is None else clients)
+    with contextlib.ExitStack() as files:
+        add = files.enter_context(_writing(folder / FILE))
         if algorithm.personal is None or declared.global_model or declared.tested == "peers":
-            add(_GLOBAL, made.global_model(state, population))
-        if algorithm.personal is not None:
+            add(_GLOBAL, params())
+        if not numbers or (adapted is None and algorithm.personal is None):
+            return
+        if adapted is not None:
+            model_of = functools.partial(compiler.jit(adapted), (params(), population, jax.random.key(0)))
+        else:
             is_on_host = _offload.holds(state) or _snapshots.holds(state)
-            personal = algorithm.personal if is_on_host else compiler.jit(algorithm.personal)
-            for client in range(len(population.size)):  # one at a time, since all may not fit into memory
-                add(str(client), personal(state, client))
+            model_of = functools.partial(algorithm.personal if is_on_host else compiler.jit(algorithm.personal), state)
+        add = files.enter_context(_writing(folder / OF_CLIENTS)) if apart else add
+        for client in numbers:  # one at a time, since all may not fit into memory
+            add(str(client), model_of(client))
+
+
+def write_contents(folder: Path, contents: Contents) -> None:
+    """Notes which models the folder of a run has."""
+    _files.write(folder / _CONTENTS, json.dumps(contents._asdict()))
+
+
+def read_contents(folder: Path) -> Contents:
+    """Which models the folder of a run has, if it has any."""
+    return Contents(**_files.read_json(folder / _CONTENTS)) if (folder / _CONTENTS).exists() else Contents()
+
+
+def chosen_round(rows: _stopping.Rows, metric: str, result: str, order: Callable) -> int:
+    """The round that a table with this `result` reports; the last if no row has a finite value."""
+    column = {"validation": f"validation_{metric}", "best": metric}.get(result)
+    later = 0 if column is None else _stopping.since_best(rows, column, order)
+    return rows[-1 - later % len(rows)]["round"]
+
+
+def check(where: str, out: Path, plan: Plan, seed: int) -> None:
+    """Raises a `ValueError` unless a run of the comparison in `out` has kept the model that its table reports."""
+    if seed not in range(plan.seeds) and not (seed_folder(plan.folder, seed) / FILE).exists():
+        raise ValueError(f"{where}: no model of this run was kept. Give a seed from 0 to {plan.seeds - 1}.")
+    folder = seed_folder(plan.folder, seed)
+    if not (folder / FILE).exists() and plan.facts.get(SEEDED):
+        raise ValueError(
+            f"{where}: this run is an experiment whose noise comes from its seed, so its model would not be private. "
+            "Train a private one in a new folder, with secret=True or --secret."
+        )
+    if not (folder / FILE).exists():
+        raise ValueError(
+            f"{where}: no model of this run was kept. To get one, resume the comparison with keep_models=True or "
+            "--keep-models."
+        )
+    stored, about = read_contents(folder).round, _folder.read_index(out)[1]
+    if stored is None or final_summary(folder, None) is None:
+        return
+    metric, result = about["metric"], about.get("result", "last")
+    order = {"min": min, "max": max}.get(about.get("orders", {}).get(metric)) or order_of(where, metric)
+    if stored != (chosen := chosen_round(report.rows(folder), metric, result, order)):
+        raise ValueError(
+            f"{where}: this run has kept the model of round {stored}, but its table now reports round {chosen}. Resume "
+            "the comparison with its earlier `result` and `metric` to load that model, or train with the present ones "
+            "in a new folder."
+        )
 
 
 @contextlib.contextmanager
-def _writing(folder: Path) -> Iterator[Callable[[str, Tree], None]]:
+def _writing(path: Path) -> Iterator[Callable[[str, Tree], None]]:
     """Yields `add(owner, params)`; the file of models is replaced when the block ends."""
-    with _files.replacing(folder / FILE) as stream, zipfile.ZipFile(stream, "w") as archive:
+    with _files.replacing(path) as stream, zipfile.ZipFile(stream, "w") as archive:
 
         def add(owner: str, params: Tree) -> None:
-            for path, x in tree.by_path(params).items():
+            for name, x in tree.by_path(params).items():
                 is_short = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
-                with archive.open(f"{owner}/{path}.npy", "w", force_zip64=True) as file:
+                with archive.open(f"{owner}/{name}.npy", "w", force_zip64=True) as file:
                     np.lib.format.write_array(file, np.asarray(fetched(x), np.float32 if is_short else None))
 
         yield add
@@ -101,7 +179,7 @@ def _write_model(folder: Path, params: Tree, blueprint: Blueprint, rules: "Rules
     folder.mkdir(parents=True, exist_ok=True)
     write_blueprint(folder, blueprint)
     _files.write(folder / encoding.RULES, json.dumps(_plain(rules, "rules"), allow_nan=False))
-    with _writing(folder) as add:
+    with _writing(folder / FILE) as add:
         add(_GLOBAL, params)
 
 
@@ -170,7 +248,7 @@ def load_model(
     client: int | None = None,
     model: Any = None,
 ) -> tuple[Any, Tree]:
-    """Loads the final model of a run that `run.compare(..., keep_models=True)` has kept.
+    """Loads the model of a run of `run.compare`, from the round that its table reports.
 
     After class-incremental tasks, the model predicts only the classes of these tasks.
 
@@ -179,7 +257,8 @@ def load_model(
       method: the label of the method.
       setting: the label of the setting, if there are several.
       seed: the number of the run.
-      client: the client or peer whose own model to load; by default the global model, or the average of the peers.
+      client: the client or peer whose own or adapted model to load; by default the global model, or the average of the
+        peers.
       model: the model that the comparison was given, unless it was given by name.
 
     Returns:
@@ -198,12 +277,11 @@ def load_model(
         )
     cell = plans[method, setting].folder
     path, stored = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
-    if not path.exists() or stored is None or stored.blueprint is None:
-        seeds = plans[method, setting].seeds
-        cure = "resume the comparison with keep_models=True or --keep-models"
-        if seed not in range(seeds):
-            cure = f"give a seed that the comparison ran, from 0 to {seeds - 1}"
-        raise ValueError(f"load_model({method!r}, seed={seed}): no model of this run was kept. To get one, {cure}.")
+    check(f"load_model({method!r}, seed={seed})", out, plans[method, setting], seed)
+    if stored is None or stored.blueprint is None:
+        raise ValueError(
+            f"load_model({folder}): {cell} does not say how its model is built. Resume the comparison once."
+        )
     blueprint = read_blueprint(path.parent) or _released.blueprint(stored, plans[method, setting].facts)
     loaded = _Loaded(*_loaded(path.parent, blueprint, model, client, f"load_model({method!r}, client={client})"))
     loaded.start = _Start(loaded.params, encoding.read(path.parent), blueprint.inputs is not None)
@@ -213,7 +291,13 @@ def load_model(
 def _loaded(folder: Path, blueprint: Blueprint, model: Any, client: int | None, where: str) -> tuple[Any, Tree]:
     """The model in a folder with its parameters."""
     built = choice.kept_model(blueprint, model)
-    leaves = _read(folder / FILE, _GLOBAL if client is None else str(client))
+    is_apart = client is not None and (folder / OF_CLIENTS).exists()
+    leaves = _read(folder / (OF_CLIENTS if is_apart else FILE), _GLOBAL if client is None else str(client))
+    if not leaves and not read_contents(folder).is_whole:
+        raise ValueError(
+            f"{where}: the models of the clients were too large to be kept by default. Resume the comparison with "
+            "keep_models=True or --keep-models."
+        )
     if not leaves:
         cure = (
             "this run saved no global model, so give client=0 or another client's number to load that client's model"

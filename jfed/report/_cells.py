@@ -13,6 +13,7 @@ import numpy as np
 from jfed import _display
 from jfed._storage import _files
 from jfed._terminal import table
+from jfed.report import _stored_costs
 from jfed.report._folder import _flat, rows
 from jfed.report._numbers import diverged_from, spread
 
@@ -112,10 +113,14 @@ def with_costs_of_steps(cell: Cell, plan: Plan) -> Cell:
     if "clients" in plan.facts and "bytes_up" in curves:
         curves["bytes_sent"] = curves["bytes_up"] / int(plan.facts["clients"])
     if "steps_a_round" in curves:
-        steps = curves["round"] * curves["steps_a_round"]
         links = [name.removeprefix("step_seconds_") for name in curves if name.startswith("step_seconds_")]
-        curves |= {f"seconds_on_{link}": steps * curves[f"step_seconds_{link}"] for link in links}
-        curves["bytes_sent"] = steps * curves["step_bytes"]
+        folders = [seed_folder(plan.folder, seed) for seed in cell.seeds]
+        for name, of_step in (
+            {f"seconds_on_{x}": f"step_seconds_{x}" for x in links} | {"bytes_sent": "step_bytes"}
+        ).items():
+            each = zip(folders, curves["round"], curves[of_step][:, -1], strict=True)
+            sums = [_stored_costs.summed(folder, of_step, rounds, last) for folder, rounds, last in each]
+            curves[name] = curves["steps_a_round"] * np.array(sums)
     return cell._replace(curves=curves)
 
 

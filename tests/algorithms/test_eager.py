@@ -276,16 +276,14 @@ def test_a_budget_refuses_other_noise_and_more_than_the_model(budget, make):
         run.compare({"ours": make}, NET, POPULATION.examples, **options)
 
 
-def test_a_client_that_keeps_something_outside_its_state_gets_a_warning():
+def test_a_client_that_keeps_something_outside_its_state_is_refused():
     visits = {}
 
     def client(weights, id):
         visits[id] = visits.get(id, 0) + 1
         return optax.tree.scale(visits[id], weights)
 
-    with pytest.warns(
-        messages.DoubtfulTraining, match=r"eager\(client\): it changes and reads `visits.*Keep it in `state`"
-    ):
+    with pytest.raises(ValueError, match=r"eager\(client\): it changes and reads `visits.*Keep it in `state`"):
         one_round(client)
 
 

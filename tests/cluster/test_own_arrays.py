@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from jfed import _machine, checkpoint, messages
+from jfed import _machine, checkpoint
 
 SCRIPT = """
 import json, pathlib, jax, jax.numpy as jnp, numpy as np, optax
@@ -48,10 +48,10 @@ def test_each_process_restores_its_own_arrays(folder):
     assert results_of(folder, "own") == [{"residual": [n, n], "position": 100 * n, "common": [0, 1, 2]} for n in (1, 2)]
 
 
-def test_another_number_of_processes_is_warned_of(folder):
+def test_another_number_of_processes_is_refused(folder):
     like = {"residual": np.zeros(2, "float32"), "position": 0, "common": np.arange(3)}
-    with pytest.warns(messages.DoubtfulTraining, match="position.*differed between the 2 processes"):
-        assert checkpoint.restore(folder / "own", like)[1]["position"] == 100
+    with pytest.raises(ValueError, match="position.*differed between the 2 processes"):
+        checkpoint.restore(folder / "own", like)
 
 
 def test_the_processes_of_a_host_share_its_memory(folder):

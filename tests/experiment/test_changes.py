@@ -14,7 +14,7 @@ import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 
 import jfed
-from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, messages, models, report
+from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, models, report
 from jfed._jax.equality.digest import digest
 from jfed.experiment.folder import _folder, _identity, _revisions
 from jfed.experiment.training import _checks, _running, _training
@@ -72,9 +72,9 @@ def test_other_clients_in_a_later_seed_are_refused(folder, monkeypatch):
         ours_in(folder)
 
 
-def test_a_change_that_only_summarise_reads_warns(folder, monkeypatch):
+def test_a_change_that_only_summarise_reads_is_refused(folder, monkeypatch):
     monkeypatch.setattr(SETTINGS, "threshold", 0.6)
-    with pytest.warns(UserWarning, match="SETTINGS.threshold was 0.5, is 0.6"):
+    with pytest.raises(ValueError, match="SETTINGS.threshold was 0.5, is 0.6"):
         ours_in(folder)
 
 
@@ -108,7 +108,7 @@ def test_another_device_or_switch_for_speed_refuses_no_folder(switch, folder, mo
     assert not ours_in(folder, **values).warnings
 
 
-def test_a_run_by_names_resumes_whatever_its_program_and_only_a_revision_puts_it_in_doubt(tmp_path, monkeypatch):
+def test_a_run_by_names_resumes_whatever_its_program_and_only_a_revision_refuses_it(tmp_path, monkeypatch):
     def resumed(**values):
         return compared(["fedavg"], tmp_path, rounds=2, uplink="top_k:0.5", resume=True, **values)
 
@@ -120,10 +120,18 @@ def test_a_run_by_names_resumes_whatever_its_program_and_only_a_revision_puts_it
     assert not resumed().warnings
     monkeypatch.setattr(_revisions, "REVISIONS", (_revisions.Revision("compress.top_k", 7, "breaks ties"),))
     for _ in range(2):
-        with pytest.warns(messages.RunChanged, match="compress.top_k now breaks ties.*--accept-changes"):
+        with pytest.raises(ValueError, match="compress.top_k now breaks ties.*--accept-changes"):
             resumed()
     resumed(accept_changes=True)
     assert "precede a change: compress.top_k now breaks ties" in resumed().caption
+
+
+def test_a_row_of_an_earlier_call_is_marked_if_a_revision_concerns_its_whole_setting(tmp_path, monkeypatch):
+    compared(["fedavg"], tmp_path, rounds=1)
+    revision = _revisions.Revision("run.compare", 99, "splits first", is_shared=True)
+    monkeypatch.setattr(_revisions, "REVISIONS", (revision,))
+    result = compared({"new": "fedavg"}, tmp_path, rounds=1, resume=True)
+    assert "fedavg cannot be marked as the best: an earlier version has trained it" in str(result)
 
 
 def test_each_revision_names_public_functions_and_each_number_once():

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
-from jfed import algorithms, availability, data, messages, models, report, run
+from jfed import algorithms, availability, data, models, report, run
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _revisions
 from jfed.experiment.training import _grids
@@ -164,8 +164,10 @@ def test_runs_that_began_before_that_stage_could_be_tuned_resume_with_their_one_
         as_in_0_6.setattr(Cell, "tunable", Cell._of_rounds)
         as_in_0_6.setattr(_revisions, "STAGES", "no mark")
         first = compared(["ccvr", mine], tmp_path, **options)
-    with pytest.warns(messages.DoubtfulComparison, match="began with one value of calibration_rate.*LABEL=METHOD"):
-        second = compared(["ccvr", mine, "tuned=ccvr"], tmp_path, resume=True, **options)
+    with pytest.raises(ValueError, match="began with one value of calibration_rate"):
+        compared(["ccvr", mine], tmp_path, resume=True, **options)
+    compared(["ccvr", mine], tmp_path, resume=True, accept_changes=True, **options)
+    second = compared(["ccvr", mine, "tuned=ccvr"], tmp_path, resume=True, **options)
     assert second.final("ccvr") == first.final("ccvr") and not second.cell("ccvr").tuned
     assert "calibration_rate" in second.cell("tuned").tuned
     third = compared(["tuned=ccvr"], tmp_path, resume=True, **options)  # runs that began with the list keep it

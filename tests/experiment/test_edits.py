@@ -4,17 +4,17 @@ import itertools
 import shutil
 import sys
 import types
-import warnings
 import weakref
 from pathlib import Path
 
 import numpy as np
 import pytest
-from helpers.small_comparisons import compared
+from helpers.small_comparisons import cells_of, compared
 from released import methods
 
-from jfed import clients, compress, messages
-from jfed.experiment.folder import _identity, _logs
+from jfed import clients, compress
+from jfed._training import _declaration
+from jfed.experiment.folder import _identity, _logs, _untraced
 from jfed.experiment.training import _running
 
 HEADER = """
@@ -56,6 +56,7 @@ IN_MODULE = {
     "path": ("RATE = pathlib.Path('0.7')", "float(RATE.name)"),
     "helper": ("def rate():\n    return 0.7", "rate()"),
     "cached helper": ("@functools.cache\ndef rate():\n    return 0.7", "rate()"),
+    "file in the round": ("def rate():\n    return float(FILE.read_text())", "rate()"),
     "helper without source": ("exec('def rate(): return 0.7')", "rate()"),
     "closure": ("def constant(x):\n    return lambda: x[0]\nrate = constant([0.7])", "rate()"),
     "default": ("RATES = [0.7]\ndef rate(rates=RATES):\n    return rates[0]", "rate()"),
@@ -122,10 +123,6 @@ def text_of(way, edit):
     return "\n".join([HEADER, lines, factory, f"VALUES = {values}\n"])
 
 
-def changes_raised():
-    return warnings.catch_warnings(action="error", category=messages.RunChanged)
-
-
 class Registered(Exception):
     """Ends a comparison before it trains."""
 
@@ -156,14 +153,12 @@ def outcome(tmp_path, monkeypatch):
         raise Registered
 
     def outcome_of(module, **values):
-        with monkeypatch.context() as patch, changes_raised():
+        with monkeypatch.context() as patch:
             patch.setattr(_running, "run", stop)
             try:
                 compared([module.ours], tmp_path / "out", resume=True, **module.VALUES | values)
             except Registered:
                 return "silent"
-            except messages.RunChanged:
-                return "warned"
             except ValueError as error:
                 if "has changed" not in str(error):
                     raise
@@ -181,18 +176,18 @@ def table():
 
 
 @pytest.mark.parametrize(("way", "edit"), list(table()))
-def test_an_edit_is_refused_or_warned_of(way, edit, loaded, outcome):
+def test_an_edit_is_refused(way, edit, loaded, outcome):
     text = text_of(way, EDITS[edit])
     assert [outcome(loaded(text)), outcome(loaded(text))] == ["silent", "silent"]
     assert outcome(loaded(text, "8")) != "silent"
 
 
-@pytest.mark.parametrize(("edit", "expected"), [("helper", "refused"), ("list", "warned"), ("file", "warned")])
-def test_an_edit_of_a_round_in_python_shows_after_an_upgrade(edit, expected, loaded, outcome, monkeypatch):
+@pytest.mark.parametrize("edit", ["helper", "list", "file", "file in the round"])
+def test_an_edit_of_a_round_in_python_shows_after_an_upgrade(edit, loaded, outcome, monkeypatch):
     text = text_of("in_python", EDITS[edit])
     outcome(loaded(text))
     monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
-    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", expected]
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "refused"]
 
 
 @pytest.mark.parametrize("values", [{"remat": True}, {"client_map": clients.lanes(2)}, {"rounds": 6}, {"seeds": 2}])
@@ -233,10 +228,10 @@ def test_no_method_of_an_object_that_a_round_reads_is_called(base, method, loade
     ],
     ids=["closure", "default", "partial"],
 )
-def test_a_variable_in_the_loss_of_a_round_in_python_only_warns(loss, loaded, outcome):
+def test_a_variable_in_the_loss_of_a_round_in_python_is_an_edit(loss, loaded, outcome):
     factory = f"path = FILE.read_text()\n    work = local.sgd({loss}, optax.sgd(0.1), batch_size=4)"
     text = text_of("in_python", ("", factory, "1"))
-    assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "warned"]
+    assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
 
 
 @pytest.mark.parametrize("shares", ["[rate]", "[0.1, 0.2, order[0]]", "order"])
@@ -254,15 +249,34 @@ def test_objects_of_jfed_that_swap_places_between_containers_are_an_edit(parts, 
 
 
 @pytest.mark.parametrize("parts", ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}"])
-def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, outcome):
-    factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=float(FILE.read_text()) < 3 / 4)\n    "
-    text = text_of("in_python", ("", f"{factory}parts = {parts}", "len(parts)"))
-    assert "refused" not in [outcome(loaded(text, digit)) for digit in "78"]
+def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, monkeypatch):
+    factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=os.environ.get('RATE') < '0.9')\n    "
+    module = loaded(text_of("in_python", ("", f"{factory}parts = {parts}", "len(parts)")))
+    checksums = []
+    for rate in ("0.1", "1.0"):
+        monkeypatch.setenv("RATE", rate)
+        (cell,) = cells_of([module.ours])
+        checksums.append(_untraced.checksum(_declaration.of(cell.made().algorithm).untraced))
+    assert checksums[0] == checksums[1]
 
 
-def test_a_time_stamp_in_a_round_in_python_refuses_no_folder(loaded, outcome):
+def test_a_time_stamp_in_a_round_in_python_can_be_accepted(loaded, outcome):
     text = text_of("in_python", ("START = time.time()", "began = time.time()", "START < began"))
-    assert [outcome(loaded(text)), outcome(loaded(text))] == ["silent", "warned"]
+    outcomes = [outcome(loaded(text)), outcome(loaded(text)), outcome(loaded(text), accept_changes=True)]
+    assert outcomes == ["silent", "refused", "silent"]
+
+
+def test_a_file_to_which_a_round_writes_is_no_edit(loaded, outcome):
+    text = text_of("in_python", ("", "pass", "open(FILE, 'a').write('1')"))
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "silent"]
+
+
+def test_a_list_that_no_run_has_filled_is_no_log(loaded, tmp_path):
+    module = loaded(text_of("in_python", ("RATES = []", "pass", "1 + len(RATES)")))
+    compared([module.ours], tmp_path / "out")
+    module.RATES.append(0.1)
+    with pytest.raises(ValueError, match="the value of RATES"):
+        compared([module.ours], tmp_path / "out", resume=True)
 
 
 @pytest.mark.parametrize(
@@ -300,7 +314,7 @@ def test_a_log_stays_one_in_a_new_folder_however_it_is_filled(way, loaded, outco
 
 def test_an_empty_list_of_settings_that_gets_entries_is_an_edit(loaded, outcome):
     texts = [text_of("in_python", (f"SKIPPED = {entries}", "pass", "1 + len(SKIPPED)")) for entries in ([], [1])]
-    assert [outcome(loaded(text)) for text in texts] == ["silent", "warned"]
+    assert [outcome(loaded(text)) for text in texts] == ["silent", "refused"]
 
 
 def test_a_log_that_the_user_has_dropped_is_freed():
@@ -314,29 +328,28 @@ def test_a_log_that_the_user_has_dropped_is_freed():
     assert entry() is None
 
 
-@pytest.mark.parametrize(("way", "expected"), [("in_python", "warned"), ("build", "refused")])
-def test_a_constant_is_no_log_because_a_log_has_its_last_name(way, expected, loaded, outcome, monkeypatch):
+@pytest.mark.parametrize("way", ["in_python", "build"])
+def test_a_constant_is_no_log_because_a_log_has_its_last_name(way, loaded, outcome, monkeypatch):
     lines = "CONFIG, HISTORY = types.SimpleNamespace(rates=[0.7]), types.SimpleNamespace(rates=[])"
     text = text_of(way, (lines, "pass", "HISTORY.rates.append(1) or CONFIG.rates[0]"))
     outcome(loaded(text))
     monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
-    assert outcome(loaded(text, "8")) == expected
+    assert outcome(loaded(text, "8")) == "refused"
 
 
 def test_a_constant_is_no_log_because_the_state_has_a_list_of_its_name(loaded, outcome):
     text = text_of("in_python", ("CONFIG = {'rates': [0.7]}", "pass", "state['rates'].append(1) or CONFIG['rates'][0]"))
-    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "warned"]
+    assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "refused"]
 
 
-def test_the_runs_of_an_edited_round_stay_in_doubt_until_that_is_accepted(loaded, tmp_path):
+def test_the_runs_of_an_edited_round_are_refused_until_that_is_accepted(loaded, tmp_path):
     def resumed(digit, **values):
         module = loaded(text_of("in_python", EDITS["file"]), digit)
         return compared([module.ours], tmp_path / "out", resume=True, **values)
 
     resumed("7")
-    for _ in range(2):
-        with pytest.warns(messages.RunChanged, match=r"has changed since the stored runs .* \(rate was 0.7, is 0.8\)"):
-            resumed("8")
+    with pytest.raises(ValueError, match=r"has changed \(rate was 0.7, is 0.8.*accept_changes"):
+        resumed("8")
     resumed("8", accept_changes=True)
     assert "precede a change: rate was 0.7, is 0.8" in resumed("8").caption
 
@@ -348,15 +361,14 @@ def of_release(tmp_path):
 
 
 def test_an_unedited_round_of_an_earlier_release_resumes_and_continues(of_release, tmp_path):
-    with changes_raised():
-        for _ in range(2):  # the second call finds the log filled
-            resumed = methods.in_python(of_release, rounds=3)
+    for _ in range(2):  # the second call finds the log filled
+        resumed = methods.in_python(of_release, rounds=3)
     whole = methods.in_python(tmp_path / "whole", rounds=3)
     np.testing.assert_allclose(resumed["ours"]["loss"], whole["ours"]["loss"], rtol=1e-4)
 
 
 @pytest.mark.parametrize("rates", [[8.0, 4.0, 2.0], []])
-def test_an_edited_round_of_an_earlier_release_warns(rates, of_release, monkeypatch):
+def test_an_edited_round_of_an_earlier_release_is_refused(rates, of_release, monkeypatch):
     monkeypatch.setattr(methods, "SERVER_RATES", rates)
-    with pytest.warns(messages.RunChanged, match="the value of SERVER_RATES"):
+    with pytest.raises(ValueError, match="the value of SERVER_RATES"):
         methods.in_python(of_release)

@@ -217,7 +217,7 @@ def test_the_exported_model_is_the_one_that_the_table_reports(choice, held_out):
 def test_another_choice_of_the_round_exports_the_last_model_again_or_says_which_is_kept(held_out):
     options = {"train": "corpus", "every": 1, "rounds": 8, "resume": True}
     best = compared(result="best", **options).final("it")[0]
-    with pytest.warns(messages.Notice, match="models.npz is the model of round 8, and the table reports round"):
+    with pytest.raises(ValueError, match="only as it was kept by default.*Leave out keep_models"):
         compared(result="best", keep_models=True, **options)
     assert loss_of(*models.pretrained("run/it/model"), held_out["test"]) == pytest.approx(best, rel=1e-4)
     last = compared(result="last", **options).final("it")[0]

@@ -70,7 +70,7 @@ def test_a_method_that_always_weighs_equally_says_so_if_it_is_told_not_to():
     fedavg, feddyn = small_comparisons.cells_of(["fedavg", "feddyn"], equal_weights=False)
     with warnings.catch_warnings(action="error"):
         fedavg.made()
-    with pytest.warns(messages.DoubtfulComparison, match="feddyn never weighs its clients by their sizes"):
+    with pytest.raises(ValueError, match="feddyn never weighs its clients by their sizes"):
         feddyn.made()
 
 
@@ -81,10 +81,10 @@ def test_user_level_privacy_and_a_problem_say_that_they_weigh_equally_if_they_ar
     )
     with warnings.catch_warnings(action="error"):
         by_examples.made()
-    with pytest.warns(messages.DoubtfulComparison, match="user-level DP needs all clients to count the same"):
+    with pytest.raises(ValueError, match="user-level DP needs all clients to count the same"):
         by_users.made()
     convex = {"problem": "logistic:0.1", "rounds": 2, "equal_weights": False}
-    with pytest.warns(messages.DoubtfulComparison, match="in the objective of a problem"):
+    with pytest.raises(ValueError, match="in the objective of a problem"):
         small_comparisons.planned(["fedavg"], None, "heart", convex)[1][0].made()
 
 

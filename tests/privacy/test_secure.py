@@ -79,9 +79,9 @@ def test_masked_and_packed_codes_take_the_fewest_bits_and_give_the_same_model(co
 def test_the_grid_follows_the_updates_and_the_mean_is_unbiased_with_the_variance_of_its_step():
     updates, sizes = 3 * np.random.default_rng(0).uniform(-1, 1, (8, 400)), np.arange(8) % 2 + 1
     steps, _, state = rounds_of(clients_with(updates, sizes), 44, uplink=compress.quantize(4), summed_as=secure())
-    assert np.abs(updates).max() <= state.aggregator[0] <= np.sqrt(2) * np.abs(updates).max()
+    assert np.abs(updates).max() <= state.aggregator.of_grid[0] <= np.sqrt(2) * np.abs(updates).max()
     errors = steps[4:] - np.average(updates, 0, sizes)
-    deviation = 2 * state.aggregator[0] / 9 * np.sqrt(8 / 6) / sizes.sum()  # the weight 2 has 1 + 8 levels
+    deviation = 2 * state.aggregator.of_grid[0] / 9 * np.sqrt(8 / 6) / sizes.sum()  # the weight 2 has 1 + 8 levels
     assert 0.95 < errors.std() / deviation < 1.05
     assert 0.85 < errors.mean(0).std() * np.sqrt(40) / deviation < 1.15
 

@@ -19,7 +19,7 @@ from pytorch import nets
 from pytorch.nets import ROWS, Calling, Net, X, Y
 from torch import nn
 
-from jfed import algorithms, clients, compress, data, deploy, experiment, local, mesh, messages, models, run, sampling
+from jfed import algorithms, clients, compress, data, deploy, experiment, local, mesh, models, run, sampling
 from jfed.experiment import command, registry
 from jfed.experiment.training import _checks
 
@@ -162,7 +162,7 @@ def test_a_comparison_resumes_to_the_same_bits_with_a_new_module_and_notices_cha
         with pytest.raises(ValueError, match="its model, its loss|a function or a variable|the layers of the model"):
             losses("cut", *changed)
     nn.init.zeros_((module := Net(dropout=0.1)).fc.bias)
-    with pytest.raises(messages.RunChanged, match="initial weights"):
+    with pytest.raises(ValueError, match="initial weights"):
         losses("cut", module, 4)
 
 

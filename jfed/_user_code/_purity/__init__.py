@@ -106,7 +106,7 @@ def tracing(*parts: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def round_in_python(where: str, round: Callable, state: Any, argument: str = "round") -> Iterator[None]:
-    """Warns if a round or a client in Python, which the block calls, keeps something outside its `state`."""
+    """Raises `Impure` if a round or a client in Python, which the block calls, keeps something outside its `state`."""
     entries = _snapshot.entries(round)
     before = Snapshot(entry for entry, _ in entries)
     yield
@@ -115,11 +115,10 @@ def round_in_python(where: str, round: Callable, state: Any, argument: str = "ro
     kept = {*Snapshot([state]).holders, *map(id, _snapshot.global_generators().values())}
     changes = {place: x for place, x in changes.items() if place[0] not in kept}
     if (read := _first_read(entries, changes, set(), is_traced=False)) is not None:
-        messages.warn(
-            messages.DoubtfulTraining,
+        fix = "Draw from `server.rng`" if read.is_draw and argument == "round" else "Keep it in `state`"
+        raise Impure(
             f"{where}({argument}): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}. jfed "
-            "neither saves nor resets this value, so a resumed run or the next seed would give different results",
-            "Draw from `server.rng`" if read.is_draw and argument == "round" else "Keep it in `state`",
+            f"neither saves nor resets this value, so a resumed run or the next seed would differ. {fix}."
         )
 
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jfed import algorithms, declare, messages
+from jfed import algorithms, declare
 from jfed.experiment import _by_name, _described
 from jfed.experiment._released import _checksums, _format1, _heads
 from jfed.experiment._released._epsilons import restate_epsilons
@@ -22,7 +22,6 @@ from jfed.experiment._released._wrappers import planned_as_stored, with_stored_w
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _identity
-from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 from jfed.report._folder import _plain
 
@@ -51,8 +50,17 @@ class Former(NamedTuple):
     closures: dict[str, Any]  # of formats 1 and 2
 
 
-def as_begun(cell: Cell, stored: Description) -> Cell:
-    """Gives a cell the defaults, the head and the standardisation with which an earlier release began its runs."""
+def as_begun(cell: Cell, stored: Description, faults: list[str]) -> Cell:
+    """Gives a cell the defaults, the head and the standardisation with which an earlier release began its runs.
+
+    Args:
+      cell: as it is planned today.
+      stored: what its folder holds.
+      faults: gets a phrase for each way in which it then trains another method than today's.
+
+    Returns:
+      The cell that continues these runs.
+    """
     is_heterofl = getattr(cell.method, "func", cell.method) is algorithms.heterofl
     if stored.begun_in <= _LAST_WITH_CLOSURES and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
         cell = cell.with_values({"rescale": False})
@@ -61,7 +69,7 @@ def as_begun(cell: Cell, stored: Description) -> Cell:
     if cell.workload.origin and stored.blueprint and stored.blueprint.inputs and not cell.workload.blueprint.inputs:
         # A loaded model was standardised once more.
         cell = cell.with_workload(cell.workload.with_blueprint({"inputs": stored.blueprint.inputs}))
-    return _format1.as_begun(cell) if stored.begun_in == 1 else _heads.as_begun(cell, stored)
+    return _format1.as_begun(cell, faults) if stored.begun_in == 1 else _heads.as_begun(cell, stored, faults)
 
 
 def _with_stored_statistics(cell: Cell, stored: Blueprint) -> Cell:
@@ -83,11 +91,9 @@ def blueprint(stored: Description, facts: Mapping[str, str]) -> Blueprint:
     if stored.format > LAST_FORMAT:
         return stored.blueprint
     if re.search("standardised|normalised", facts.get("graph", "") + facts.get("problem", "")):
-        messages.warn(
-            messages.Notice,
-            "load_model: this folder is from an earlier jfed and does not record how the features were scaled, so you "
-            "must scale the model's inputs yourself",
-            "Resume the comparison once to record the scaling, and the loaded model will accept unscaled features",
+        raise ValueError(
+            "load_model: this folder is from an earlier jfed and does not record how the features were scaled. Resume "
+            "the comparison once, which records the scaling and trains nothing."
         )
     return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)
 
@@ -121,42 +127,37 @@ def translated(
         return stored, []
     if stored.format > _LAST_WITH_CLOSURES:
         same = [name for name, text in former.config.items() if stored.config.get(name) == text]
-        config, unverified = stored.config | {name: current.config[name] for name in same}, list[str]()
+        config, names = stored.config | {name: current.config[name] for name in same}, list[str]()
     else:
-        config, unverified = _of_closures(stored, current, cell, former.closures)
+        config, names = _of_closures(stored, current, cell, former.closures)
     numbers = {name: x for name, x in stored.fingerprint.read.items() if isinstance(x, int | float)}
     is_same_program = stored.fingerprint.program == current.fingerprint.program
     description = stored._replace(config=config, fingerprint=stored.fingerprint._replace(read=numbers))
-    return description, [] if is_same_program else unverified
+    return description, [] if is_same_program else names
 
 
-def report_unverified(cell: Cell, stored: Description, names: Sequence[str]) -> None:
+def unverified(cell: Cell, stored: Description, names: Sequence[str]) -> list[str]:
     """Says what a folder of an earlier format cannot show.
 
     Args:
       cell: the one that resumes.
       stored: what its folder holds.
       names: of the values that `translated` could not verify.
+
+    Returns:
+      A phrase for each.
     """
+    phrases = [f"perhaps its {name}, which a folder of an earlier jfed does not show" for name in names]
     if stored.format <= LAST_FORMAT and any(name.startswith("the source") for name in _identity.code_of(cell).source):
-        messages.note(
-            f"The folder of {cell.label} is from an earlier jfed and does not record the variables that your functions "
-            "read, so earlier changes to them go unnoticed. jfed records them from now on."
-        )
-    if names:
-        messages.warn(
-            messages.RunChanged,
-            f"compare: the {' and '.join(names)} of {cell.label} may differ from what the stored runs used, which jfed "
-            "cannot check in a folder of an earlier version",
-            f"If you have changed any of this, {ANEW}",
-        )
+        phrases.append("perhaps the variables that your functions read, which an earlier jfed has not recorded")
+    return phrases
 
 
 def _of_closures(
     stored: Description, current: Description, cell: Cell, closures: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[str]]:
     config = _format1.config(stored.config, cell) if stored.format == 1 else dict(stored.config)
-    values, unverified = cell.first().by_name(), []
+    values, names = cell.first().by_name(), []
     for name in sorted(config.keys() & closures.keys()):
         value, text = values[name], closures[name]
         function = str(text).partition(" ")[0]
@@ -167,10 +168,10 @@ def _of_closures(
             is_name = name == "model" and cell.workload.blueprint.name is not None
             if is_name or not _checksums.is_private(value) or _described.is_public(value):
                 continue
-            unverified.append(name)
+            names.append(name)
         config[name] = current.config.get(name)
     if "whole_model" in current.config.keys() - config.keys() and stored.begun_in == 1:
         config["whole_model"] = True
     if "rescale" in current.config.keys() - config.keys():
         config["rescale"] = False
-    return config, unverified
+    return config, names

@@ -11,19 +11,18 @@ from typing import Any
 
 import jax
 
-from jfed import algorithms, gossip, messages, tree
+from jfed import algorithms, gossip, tree
 from jfed.experiment import _by_name
 from jfed.experiment._released._checksums import described
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._changes import ANEW
 
 _KEEP_HEAD = (algorithms.fedper, algorithms.fedrep, algorithms.partially_local, gossip.personalised)
 _LORA = (algorithms.fedit, algorithms.ffa_lora, algorithms.fedex_lora, algorithms.flora)
 _LESS_IS_BETTER = {"loss", "losses", "perplexity", "nll", "error", "errors", "mse", "mae", "rmse"}
 
 
-def as_begun(cell: Cell) -> Cell:
-    """Gives a cell the defaults of format 1, and warns where these do not train the method of the paper."""
+def as_begun(cell: Cell, faults: list[str]) -> Cell:
+    """Gives a cell the defaults of format 1, and adds to `faults` where these do not train the method of the paper."""
     function, declared = getattr(cell.method, "func", cell.method), dataclasses.replace(cell.declared, check=None)
     if declared.tested == "adapted" or (declared.tested == "peers" and not cell.clients.have_own_tests):
         declared = dataclasses.replace(declared, tested="global", adapt=None)
@@ -33,17 +32,14 @@ def as_begun(cell: Cell) -> Cell:
         is_local = _by_layer_name(paths, keeps_head=function in _KEEP_HEAD)
         begun = begun.with_values({"is_local": is_local})
         if list(map(is_local, paths)) != _local_today(cell, paths, is_local):
-            _warn(
-                cell,
-                f"keep {[path for path in paths if is_local(path)]} local to the clients, unlike the method's paper",
-            )
+            faults.append(f"its runs keep {list(filter(is_local, paths))} local to the clients, unlike its paper")
     if function in _LORA and "whole_model" not in cell.given:
         begun = begun.with_values({"whole_model": True})
     if function is algorithms.fedrep:
         begun = begun if "epochs" in cell.given else begun.with_values({"epochs": 1})
         values = begun.first().by_name()
         if "epochs" in _by_name.takes(cell.work) and values["epochs"] <= values.get("head_epochs", 0):
-            _warn(cell, "have no epoch in which the shared layers train")
+            faults.append("its runs have no epoch in which the shared layers train")
     return begun
 
 
@@ -73,11 +69,3 @@ def _local_today(cell: Cell, paths: list[str], unless_known: Callable[[str], boo
         return list(map(cell.first().by_name()["is_local"], paths))
     except ValueError:  # the model has no head
         return list(map(unless_known, paths))
-
-
-def _warn(cell: Cell, fault: str) -> None:
-    messages.warn(
-        messages.DoubtfulComparison,
-        f"compare: the runs of {cell.label} {fault}, because they continue with the defaults of an earlier jfed",
-        f"To train the method anew with the current defaults, {ANEW}",
-    )

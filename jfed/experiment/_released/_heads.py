@@ -5,31 +5,25 @@ Runs that began so keep that head, since their checkpoints hold its parameters f
 
 import jax
 
-from jfed import messages, tree
+from jfed import tree
 from jfed._jax import bodies
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _revisions
-from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 
 _WHOLE = (bodies.Checkpoint, bodies.CustomRule, bodies.Scan, bodies.While, bodies.Cond, bodies.ShardMap)
 
 
-def as_begun(cell: Cell, stored: Description) -> Cell:
-    """Gives a cell the head of its stored runs, with a warning if that is more than the last layer."""
+def as_begun(cell: Cell, stored: Description, faults: list[str]) -> Cell:
+    """Gives a cell the head of its stored runs, and adds to `faults` if that is more than the last layer."""
     derived = _revisions.of_the_head(cell)
     if not derived or _revisions.HEAD in stored.fingerprint.revisions:
         return cell
     paths = _former_head(cell)
     if paths is None:
         return cell
-    messages.warn(
-        messages.DoubtfulComparison,
-        f"compare: the runs of {cell.label} began in an earlier jfed, and still use {paths} for the head, which is "
-        "more than the last layer",
-        f"To train the method anew with the current default head, {ANEW}",
-    )
+    faults.append(f"its runs use {paths} for the head, which is more than the last layer")
     others = cell.with_values(dict.fromkeys(derived)).by_name() | {"is_head": paths.__contains__}
     return cell.with_values({name: _by_name.call(value.function, others) for name, value in derived.items()})
 

@@ -6,23 +6,19 @@ Runs that began with them keep them, also in further seeds.
 import dataclasses
 from pathlib import Path
 
-from jfed import messages, privacy
+from jfed import privacy
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._changes import ANEW
 from jfed.privacy.mechanisms import LOCAL_NORM
 from jfed.report._folder import has_former_defaults
 
 
-def with_stored_defaults(cell: Cell, folder: Path) -> Cell:
-    """Gives a cell the defaults of the runs in its folder."""
+def with_stored_defaults(cell: Cell, folder: Path, faults: list[str]) -> Cell:
+    """Gives a cell the defaults of the runs in its folder, and adds to `faults` if it uses them."""
     if not has_former_defaults(folder):
         return cell
     cell = dataclasses.replace(cell, has_former_defaults=True)
     if cell.private is not None or "secure_sum" in cell.system.values:
-        messages.note(
-            f"The runs of {cell.label} began in jfed 0.6 or earlier, and keep the defaults for privacy of that "
-            f"version. To train with the current defaults, {ANEW}."
-        )
+        faults.append("its runs keep the defaults for privacy of jfed 0.6")
     if cell.private is None:
         return cell
     budget = cell.private.budget

@@ -14,6 +14,7 @@ from jfed.experiment._released._partitions import as_first_drawn
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment._workloads.words import NextWords
 from jfed.experiment.cell import Cell
+from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 
 
@@ -25,11 +26,12 @@ def with_former_reading(options: dict[str, Any], out: Path) -> dict[str, Any]:
     train = options["train"]
     if isinstance(train, Population):
         return options | {"train": as_first_drawn(train, out)}
-    if files := _trained_on_all_splits(train, out):
-        messages.note(
-            f"The held-out files of {train} are used as training texts too, because the runs of {out} began that way "
-            "in an earlier jfed. To hold them out, start in a new folder."
-        )
+    if not options.get("retrain_changed") and (files := _trained_on_all_splits(train, out)):
+        if not options.get("accept_changes"):
+            raise ValueError(
+                f"compare({out}): its runs began in an earlier jfed, and train on the held-out files of {train} too. "
+                f"To continue them so, give --accept-changes or accept_changes=True. To hold these out, {ANEW}."
+            )
         return {"data_name": _files.located(train).absolute().name} | options | {"train": _splits.as_text(files)}
     if options.get("text") is not None and options.get("characters") is None and _keeps_phrases(out):
         return options | {"characters": False}

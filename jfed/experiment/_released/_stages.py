@@ -5,22 +5,16 @@ If another method took a list of that name, this one ran with its single value. 
 
 import dataclasses
 
-from jfed import messages
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _revisions
 from jfed.experiment.folder._identity import Description
 
 
-def with_stored_lists(cell: Cell, stored: Description) -> Cell:
-    """Takes the lists of such hyperparameters from a cell whose stored runs could not have them, with a warning."""
+def with_stored_lists(cell: Cell, stored: Description, faults: list[str]) -> Cell:
+    """Takes the lists of such hyperparameters from a cell whose stored runs could not have them, as a fault."""
     names = cell.after_rounds & {*cell.tune, *cell.grid}
     if not names or _revisions.STAGES in stored.fingerprint.revisions:
         return cell
-    messages.warn(
-        messages.DoubtfulComparison,
-        f"compare: the runs of {cell.label} began with one value of {', '.join(sorted(names))} in an earlier jfed, so "
-        "they keep that value and ignore your list in `tune` or `grid`",
-        "To try the list, give the method a new label, as in LABEL=METHOD",
-    )
+    faults.append(f"its runs began with one value of {', '.join(sorted(names))}, and ignore your list")
     tune, grid = ({name: x for name, x in lists.items() if name not in names} for lists in (cell.tune, cell.grid))
     return dataclasses.replace(cell, tune=tune, grid=grid)

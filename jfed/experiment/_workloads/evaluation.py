@@ -38,6 +38,7 @@ class Evaluation(NamedTuple):
     # `(state, examples, population, their rows)` for held-out clients, if `means` would give them others' models
     of_newcomers: Callable[[Tree, Tree, Population, "Newcomers | None"], Means] | None = None
     of_state: Callable[[Tree], Means] = lambda state: {}  # those results of `means` that need no examples
+    adapted: Callable | None = None  # `((global model, population, key), id) -> params`, if clients adapt for a test
 
     def changed_by(self, around: Callable[..., Means]) -> "Evaluation":
         """The evaluation whose means on any test set are `around(the function for that set, its arguments...)`."""
@@ -180,7 +181,8 @@ def of_metrics(
 
         return evaluate_fn
 
-    return Evaluation(tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None)
+    of_held_out = on_seen(of_newcomers) if has_newcomers else None
+    return Evaluation(tested, on_seen(means), on_seen(by_client), of_held_out, adapted=adapted)
 
 
 def _by_clients_themselves(test: Callable) -> Evaluation:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
-from jfed import aggregate, algorithms, availability, messages, privacy, sampling
+from jfed import aggregate, algorithms, availability, privacy, sampling
 from jfed._training import _declaration, _exchanges
 from jfed.algorithms._work import equally_weighted
 from jfed.core import Algorithm, Cohort, Sampler, Tree
@@ -38,14 +38,14 @@ def _with_equal_weights(cell: "Cell", values: Values) -> Changes:
     """Lets all clients count the same, if the option or else the protocol says so."""
     of_protocol = cell.following is not None and cell.following.protocol.equal_weights
     if cell.equal_weights is False:
-        return Changes(algorithm=lambda algorithm, _: _warning_of_equal_weights(cell, algorithm))
+        return Changes(algorithm=lambda algorithm, _: _weighed_by_sizes(cell, algorithm))
     if not (cell.equal_weights or of_protocol):
         return Changes()
     return Changes(algorithm=lambda algorithm, _: equally_weighted(algorithm, once=False))
 
 
-def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
-    """Warns if the cell's clients count the same although the option says otherwise."""
+def _weighed_by_sizes(cell: "Cell", algorithm: Algorithm) -> Algorithm:
+    """Refuses a method if the cell's clients count the same although the option says otherwise."""
     if _declaration.of(algorithm).weighs_equally:
         cause, fix = (
             f"{cell.label} never weighs its clients by their sizes, so the option has no effect on it",
@@ -63,8 +63,7 @@ def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
         )
     else:
         return algorithm
-    messages.warn(messages.DoubtfulComparison, f"compare(equal_weights=False): {cause}", fix)
-    return algorithm
+    raise ValueError(f"compare(equal_weights=False): {cause}. {fix}")
 
 
 def _with_downlink(cell: "Cell", values: Values) -> Changes:

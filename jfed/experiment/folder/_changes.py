@@ -3,22 +3,24 @@
 `accept_changes` keeps the finished runs. It cannot accept fewer rounds, other lists to tune, or other shapes of the
 model or the state.
 
-A folder of version 0.3 or 0.4 gets a warning in place of a refusal if it has another checksum for an object of jfed,
-and no equal program. Folders up to version 0.5 hold the source of the user's functions, but not what these read; they
-learn it when they are resumed. Their runs of `dp_fedavg` then also get the epsilons for the delta in the caption, if it
-has one, in all rows.
+What may or may not have changed a result is refused as well, and can always be accepted: a variable that a round in
+Python reads, or in a folder of version 0.3 or 0.4 another checksum for an object of jfed. Folders up to version 0.5
+hold the source of the user's functions, but not what these read; they learn it when they are resumed. Their runs of
+`dp_fedavg` then also get the epsilons for the delta in the caption, if it has one, in all rows.
 
 The checksum of a user's function in the config may change with the version of Python, since it has all of the closure,
 with the source of Python's own functions and types. In a folder of another Python, a run without differential privacy
-therefore only gets a warning if that checksum differs and `source` does not.
+can therefore accept it if that checksum differs and `source` does not.
 """
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import messages
+import jax
+import numpy as np
+
 from jfed._storage import _files
 from jfed.experiment import _by_name, _described, _spelling
 from jfed.experiment._dp_fedavg import dp_fedavg
@@ -37,8 +39,10 @@ ANEW = "give --retrain-changed or retrain_changed=True, which sets the old runs 
 """How to train a method anew and lose no run."""
 
 
-def check(cell: Cell, stored: Description, current: Description, *, accept: bool, hint: str = "") -> list[str]:
-    """Raises a `ValueError` unless a cell may continue the runs in its folder, and warns where that is in doubt.
+def check(
+    cell: Cell, stored: Description, current: Description, *, accept: bool, hint: str = "", doubts: Sequence[str] = ()
+) -> list[str]:
+    """Raises a `ValueError` unless a cell may continue the runs in its folder.
 
     Args:
       cell: as it is now.
@@ -46,6 +50,7 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
       current: what the cell would write.
       accept: whether the user accepts changes.
       hint: a sentence for a refusal because of the data.
+      doubts: further ways in which the runs may differ from new ones; they need to be accepted only once.
 
     Returns:
       The changes that are accepted.
@@ -53,45 +58,44 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     changes, old, new = differences(cell, stored, current), stored.fingerprint, current.fingerprint
     keeps_shapes = _has_same_shapes(old, new) if old.state else all(one.startswith(names("sgd")) for one in changes)
     can_continue = keeps_shapes and not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
-    # No epsilon would hold for a run of two mechanisms.
-    of_noise = (
-        "privacy",
-        *(("epsilon", "delta", "cohort", "num_clients") if _by_name.rests_on(cell.declared, dp_fedavg) else ()),
-    )
+    # No epsilon would hold for a run of two mechanisms, or with seeded noise in some of its rounds.
+    has_own_noise = _by_name.rests_on(cell.declared, dp_fedavg)
+    of_noise = ("privacy", "secret", *(("epsilon", "delta", "cohort", "num_clients") if has_own_noise else ()))
     can_continue &= cell.private is None and not any(change.partition(" was")[0] in of_noise for change in changes)
-    if changes and not (accept and can_continue):
+    revised = _revisions.since(old.revisions, new.revisions)
+    can_continue = (can_continue or not changes) and not (has_own_noise and revised)
+    further = [one for one in doubts if one not in stored.accepted]
+    listed = changes + revised + further + ([] if changes else _doubts_of_code(cell, stored, current))
+    if listed and not (accept and can_continue):
         is_of_data = any(change.startswith(("train", "test")) for change in changes)
         accepting = "To continue its runs despite the change, give --accept-changes or accept_changes=True."
-        causes = hint * is_of_data, _hint_on_python(cell, old, changes)
+        causes = hint * is_of_data, _hint_on_python(cell, old, changes), _hint_on_secret(stored, current)
         sentences = [*causes, accepting * can_continue, f"To train it anew, {ANEW}."]
         raise ValueError(
-            f"compare: {cell.label} has changed ({', '.join(changes)}) since the runs in this folder were trained. "
+            f"compare: {cell.label} has changed ({', '.join(listed)}) since the runs in this folder were trained. "
             f"{' '.join(filter(None, sentences))}"
         )
-    doubts = _revisions.since(old.revisions, new.revisions)
-    doubts += [] if changes else _doubts_of_code(cell, stored, current)
-    if doubts and not accept:
-        messages.warn(
-            messages.RunChanged,
-            f"compare: something has changed since the stored runs of {cell.label} were trained ({', '.join(doubts)}), "
-            "so old and new results may differ",
-            "To continue these runs without this warning, give --accept-changes or accept_changes=True. To train the "
-            f"method anew, {ANEW}",
-        )
-    return changes + doubts if accept else []
+    return listed
+
+
+def _hint_on_secret(stored: Description, current: Description) -> str:
+    return (
+        "Their noise comes from the seed, and a kept model needs secret noise; with secret=False and without "
+        "keep_models they go on as an experiment."
+    ) * bool(current.config.get("secret") and not stored.config.get("secret"))
 
 
 def _hint_on_python(cell: Cell, old: Fingerprint, changes: list[str]) -> str:
     """A sentence for a refusal that rests only on checksums of the user's code, which another Python may have made."""
     with_code = [name for name, x in _identity.values_of(cell).items() if not _described.is_by_name(x)]
     of_code = SOURCE_OF, "the value of ", *(f"{name} was" for name in with_code)
-    if old.is_of_this_python or not all(change.startswith(of_code) for change in changes):
+    if not changes or old.is_of_this_python or not all(change.startswith(of_code) for change in changes):
         return ""
     return "If you have not changed your code, the cause may be that another version of Python trained these runs."
 
 
 def has_changed(cell: Cell, stored: Description, current: Description) -> bool:
-    """Whether `check` would refuse a cell or warn of it; the arguments are those of `differences`."""
+    """Whether `check` would refuse a cell; the arguments are those of `differences`."""
     old, new = stored.fingerprint, current.fingerprint
     revisions = _revisions.since(old.revisions, new.revisions)
     return bool(differences(cell, stored, current) or revisions or _doubts_of_code(cell, stored, current))
@@ -178,7 +182,7 @@ def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
     if old.model and new.model and old.model != new.model:
         of_program = "its model, its loss or its metrics"
     source = new.source or {}
-    if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so only warn
+    if new.program.endswith(IN_PYTHON):  # whose variables may be time stamps or paths of logs, and so are only in doubt
         source = {name: x for name, x in source.items() if name.startswith(SOURCE_OF)}
     changes = _in_common(old.source or {}, source) or _in_common(old.model_source, new.model_source)
     return changes or [of_program] * is_comparable
@@ -188,7 +192,17 @@ def _doubts_of_code(cell: Cell, stored: Description, current: Description) -> li
     """The differences that may or may not change a result."""
     closures = _unverified_closures(cell, stored, current)
     of_python = [f"a value in the closure of `{name}`, or only the version of Python" for name in closures]
-    return _of_untraced(stored.fingerprint, current.fingerprint) + of_python
+    return _of_untraced(stored.fingerprint, current.fingerprint) + of_python + _of_scaling(stored, current)
+
+
+def _of_scaling(stored: Description, current: Description) -> list[str]:
+    """The moments in which the models of two descriptions differ by more than rounding."""
+
+    def differs(name: str) -> bool:
+        was, now = (np.array(jax.tree.leaves(getattr(x.blueprint, name, None)), float) for x in (stored, current))
+        return bool(was.size and was.shape == now.shape and not np.allclose(was, now, rtol=1e-4, atol=1e-6))
+
+    return [f"the moments that standardise its {name}" for name in ("inputs", "targets") if differs(name)]
 
 
 def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:

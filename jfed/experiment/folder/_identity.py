@@ -184,6 +184,7 @@ def fingerprint(
     )
     read = _user_code.reached(untraced, with_lists=False, contents=_logs.without_entries).source
     read |= _untraced.variables([*untraced, *_metrics_of_host(cell), *made])
+    read |= _untraced.files([values_in_source(cell), *_in_files(values_in_source(cell)), cell.summarise, *made])
     switches = [described(cell.values.get(name)) for name in names(for_speed=True)]
     traced_with = f"{_installation()}, {_machine_and_switches()}, {switches}"
     if converted := origin_of(workload.model):

@@ -1,6 +1,7 @@
 """Tells logs from constants: a log is a list, a set or a deque that this process has seen empty.
 
-It is known by its identity, so it stays a log when one comparison has filled it and another begins a new folder.
+It is known by its identity, so it stays a log when one comparison has filled it and another begins a new folder. One
+that a comparison leaves empty is forgotten, so entries that the user then adds are an edit.
 """
 
 import collections
@@ -28,6 +29,12 @@ def is_log(value: Any) -> bool:
 def without_entries(value: Any) -> Any:
     """An empty container in place of a log, and any other value as it is."""
     return type(value)() if is_log(value) else value
+
+
+def forget_empty() -> None:
+    """Ends a comparison: what it has not filled may be a list of settings."""
+    for number in [number for number, log in _logs.items() if not log]:
+        del _logs[number]
 
 
 def release_unused() -> None:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from jfed.experiment import _described
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _identity, _user_code
+from jfed.experiment.folder import _identity, _revisions, _user_code
 from jfed.experiment.folder._identity import Description
 
 _FUNCTIONS = ("work", "sampler", "evaluate", "partition", "augment", "uplink", "downlink", "aggregator", "attack")
@@ -38,6 +38,8 @@ def changes(stored: Row, present: Row, cell: Cell, common: Set[str]) -> str:
       A clause.
     """
     was, now = stored.description, present.description
+    if revised := _revisions.since(was.fingerprint.revisions, now.fingerprint.revisions, only_shared=True):
+        return f"an earlier version has trained it, and {' and '.join(revised)}"
     changed = []
     if common >= OF_MODEL and stored.facts.get("model") == present.facts.get("model") and _has_other_model(was, now):
         changed.append("model or loss")

@@ -1,7 +1,8 @@
 """The revision of each public function of jfed whose results have changed since a release stored runs of it.
 
 Add a row with the function's next number only if the same call now gives other numbers than by rounding. A faster way
-to the same result needs none. A folder whose runs lack a revision that applies to them resumes with a warning.
+to the same result needs none. A folder whose runs lack a revision that applies to them resumes only with
+`accept_changes`, which its caption then says.
 """
 
 from collections.abc import Callable, Set
@@ -30,6 +31,7 @@ class Revision(NamedTuple):
     number: int
     change: str  # follows the name of a function in a sentence
     applies: Callable[[Cell, Set[str]], bool] = lambda cell, used: True  # False for runs whose results are the same
+    is_shared: bool = False  # whether it applies to all methods of a setting alike, and so to those of earlier calls
 
 
 def _in_float64(cell: Cell, used: Set[str]) -> bool:
@@ -103,7 +105,8 @@ def _moves_resting_moments(cell: Cell, used: Set[str]) -> bool:
 
 def _has_smaller_delta(cell: Cell, used: Set[str]) -> bool:
     clients = cell.workload.clients.number
-    return cell.first().by_name().get("delta") is None and default_delta(clients) != clients**-1.1
+    has_default = _by_name.rests_on(cell.declared, dp_fedavg) and cell.first().values.get("delta") is None
+    return has_default and default_delta(clients) != clients**-1.1
 
 
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
@@ -135,11 +138,8 @@ INHERITED = "declare.method"
 WIDENING = "privacy.secure_aggregation"
 """Marks the runs whose secure sum has its range in the state. It has no row, since other checkpoints fit too."""
 
-OF_NOISE = "dp_fedavg"
-"""The function whose runs cannot go on after a revision, since no epsilon holds for two kinds of noise."""
-
 REVISIONS = (
-    Revision(OF_NOISE, 2, "has a default delta of at most 1e-5", _has_smaller_delta),
+    Revision(_OF_ALL, 7, "gives dp_fedavg a default delta of at most 1e-5", _has_smaller_delta),
     Revision(
         f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin",
         2,
@@ -206,7 +206,6 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     numbers |= {STAGES: [2]} if cell.after_rounds else {}
     numbers |= {INHERITED: [2]} if cell.as_written is not None else {}
     numbers |= {WIDENING: [2]} if WIDENING in used else {}
-    used = {*used, OF_NOISE} if _by_name.rests_on(cell.declared, dp_fedavg) else used
     for row in REVISIONS:
         names = sorted({*used, _OF_ALL} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():
@@ -219,11 +218,12 @@ def has_seen_held_out(stored: dict[str, list[int]], cell: Cell) -> bool:
     return cell.differs_by_run and 6 not in stored.get(_OF_ALL, ())
 
 
-def since(stored: dict[str, list[int]], current: dict[str, list[int]]) -> list[str]:
+def since(stored: dict[str, list[int]], current: dict[str, list[int]], *, only_shared: bool = False) -> list[str]:
     """Says what has changed between two results of `of`."""
     return [
         f"{name} now {row.change}"
         for row in REVISIONS
+        if row.is_shared or not only_shared
         for name in row.functions.split()
         if row.number in current.get(name, ()) and row.number not in stored.get(name, ())
     ]

@@ -2,7 +2,7 @@
 
 The description is taken from the functions that the method's factory has made, so it has what that factory has computed
 or read from a file. Their code and jfed's objects decide results, and enter the checksum of the program. A variable may
-also be a time stamp or the path of a log, so its change only puts the runs in doubt.
+also be a time stamp or the path of a log, so the user may accept its change even under differential privacy.
 
 A list, set or deque counts as a log, and is not compared, if this process has seen it empty in a `compare`.
 """
@@ -11,8 +11,10 @@ import argparse
 import collections
 import dataclasses
 import functools
+import hashlib
 import inspect
 import numbers
+import os
 import pathlib
 import sys
 import types
@@ -32,6 +34,8 @@ ON_HOST = " (on the host)"
 """Ends the names of `variables`, so that these meet no entry that an earlier version has described otherwise."""
 
 _DEPTH = 3  # values may hold each other, and then have paths of any length
+_READING = {"open", "read_text", "read_bytes", "read_csv", "read_table", "load", "loadtxt", "genfromtxt"}
+_WRITING = {"write", "write_text", "write_bytes", "writelines", "writer", "print", "dump", "save", "savez", "to_csv"}
 _READ_ALL_FIELDS = {"vars", "asdict", "astuple", "__dict__"}
 _WITH_HYPERPARAMETERS = ("sklearn.base", "sklearn.gaussian_process.kernels")  # the modules of estimators and kernels
 
@@ -63,6 +67,20 @@ def variables(functions: Iterable[Any]) -> dict[str, Any]:
     if settings := _model.settings_in(value for value, _ in reached):
         entries["the settings of PyTorch's modules"] = _described.checksum(settings)
     return {name + ON_HOST: x for name, x in entries.items()}
+
+
+def files(functions: Iterable[Any]) -> dict[str, str]:
+    """Checksums of the files whose paths those of some functions have that read files and write none."""
+    checksums = {}
+    for function, read in _variables.reached(functions, skip=_logs.is_log):
+        words = {*_variables.words_in(function.__code__)} if _user_code.is_users_function(function) else set()
+        if not words & _READING or words & _WRITING:
+            continue
+        for path in (*function.__code__.co_consts, *(x for _, x in read)):
+            if isinstance(path, str | pathlib.Path) and os.path.isfile(path):
+                with open(path, "rb") as file:
+                    checksums[f"the file {os.path.basename(path)}"] = hashlib.file_digest(file, "sha256").hexdigest()
+    return checksums
 
 
 def _codes(reached: list[tuple[Any, _variables.Read]]) -> list[types.CodeType]:

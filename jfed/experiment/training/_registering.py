@@ -14,7 +14,7 @@ from jfed import messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.experiment import _by_name, _released
-from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _set_aside
+from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _revisions, _set_aside
 from jfed.experiment.training._tasks import Call, Task
 from jfed.experiment.training._training import Goal
 from jfed.report import _captions, _caveats, _doubts
@@ -82,6 +82,7 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         folders = [taken[place].folder if place in taken else folder for place, folder in enumerate(folders)]
         checked = {place: _verified(task, folders[place], call.accepts_changes) for place, task in call.tasks.items()}
         call, runs = call._replace(tasks=checked), {}
+        _check_tests(index, call)
         for place, task in checked.items():
             runs[place] = _folder.open_cell(whole, folders[place], task.description, single=call.seeds == 1)
             _doubts.keep(folders[place], [*call.doubts, *task.doubts])
@@ -90,7 +91,6 @@ def registered(whole: report.Run, call: Call) -> tuple[list[Plan], dict[int, rep
         plans = [_plan(call, place, folder, known) for place, folder in enumerate(folders)]
         write_index(whole, call, plans)
         _mark_outdated(whole, call)
-        _warn_of_other_tests(_folder.read_index(whole.folder)[0], call)
     return plans, runs, {plan.method for plan in taken.values()}
 
 
@@ -117,7 +117,8 @@ def _has_changed(task: Task, folder: Path, goal: Goal) -> bool:
     stored, unverified = _released.translated(stored, task.description, task.cell, task.former)
     stored = stored._replace(config=_as_run(stored.config, task, folder))
     is_tuned_otherwise = bool(task.cell.tune and _changes.other_order(folder, goal.order))
-    return bool(unverified) or is_tuned_otherwise or _changes.has_changed(task.cell, stored, task.description)
+    doubts = [*task.faults, *_released.unverified(task.cell, stored, unverified)]
+    return bool(doubts) or is_tuned_otherwise or _changes.has_changed(task.cell, stored, task.description)
 
 
 def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
@@ -140,15 +141,17 @@ def _verified(task: Task, folder: Path, accept: bool) -> Task:
     stored, now = _folder.read_cell(folder), task.description
     if stored is None or stored.config == {"migrated": True}:
         return task
-    with messages.collected() as doubts:
-        hint = _released.other_readings(stored, task.cell)
-        stored, unverified = _released.translated(stored, now, task.cell, task.former)
-        stored = stored._replace(config=_as_run(stored.config, task, folder))
-        changes = _changes.check(task.cell, stored, now, accept=accept, hint=hint)
-        _released.report_unverified(task.cell, stored, unverified)
+    hint, doubts = _released.other_readings(stored, task.cell), []
+    stored, names = _released.translated(stored, now, task.cell, task.former)
+    stored = stored._replace(config=_as_run(stored.config, task, folder))
+    unverified = [*task.faults, *_released.unverified(task.cell, stored, names)]
+    changes = _changes.check(task.cell, stored, now, accept=accept, hint=hint, doubts=unverified)
     old, fingerprint = stored.fingerprint, now.fingerprint
-    if not changes:  # what is in doubt stays so, until it is accepted
+    if not changes:
         fingerprint = fingerprint._replace(read=fingerprint.read | old.read, revisions=old.revisions)
+    elif _revisions.STAGES not in old.revisions:  # its runs still lack the lists of that stage
+        revisions = {name: x for name, x in fingerprint.revisions.items() if name != _revisions.STAGES}
+        fingerprint = fingerprint._replace(revisions=revisions)
     fingerprint = fingerprint._replace(clients=old.clients | fingerprint.clients)
     now = now._replace(fingerprint=fingerprint, accepted=(*stored.accepted, *changes))
     facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})
@@ -262,27 +265,26 @@ def _varied(plan: Plan, call: Call) -> Set[str]:
     return set(json.loads(plan.facts.get("setting", "{}"))).union(*call.settings.values())
 
 
-def _warn_of_other_tests(index: Sequence[Plan], call: Call) -> None:
-    """Warns if the table will set a method beside one of another call that is tested on other examples."""
+def _check_tests(index: Sequence[Plan], call: Call) -> None:
+    """Refuses a table that sets a method beside one of another call with other test examples, unless it says so."""
     named = {(cell.label, cell.setting) for cell in call.cells}
-    for plan in index:
+    for plan in () if call.lists_only_own else index:
         stored = _folder.read_cell(plan.folder)
         rivals = [task.description for task in call.tasks.values() if task.cell.setting == plan.setting]
         if stored is None or "test" not in stored.config or not rivals:
             continue
-        if key_of(plan) not in named and all(stored.config["test"] != one.config.get("test") for one in rivals):
-            cure = "give both calls the same data and test set, or use a separate `out` folder for each call"
-        elif isinstance(stored.config["test"], float) and not stored.same_test and any(one.same_test for one in rivals):
-            cure = (
-                "with tuning or FLTrust all seeds share one test split, whereas that method has one for each seed. "
-                "Train it again under a new label, as in LABEL=METHOD"
-            )
-        else:
+        has_other = key_of(plan) not in named and all(stored.config["test"] != x.config.get("test") for x in rivals)
+        has_own_splits = isinstance(stored.config["test"], float) and not stored.same_test
+        if not (has_other or (has_own_splits and any(one.same_test for one in rivals))):
             continue
-        with _doubts.kept(plan.folder, writer=True):
-            messages.warn(
-                messages.DoubtfulComparison,
-                f"compare: {plan.method}, from an earlier call, is tested on other examples than the methods of this "
-                "call, so their results are not comparable",
-                cure,
+        what = (
+            f"compare: {plan.method}, from an earlier call, is tested on other examples than the methods of this call"
+        )
+        doubt = messages.Doubt(messages.DoubtfulComparison.__name__, f"{what}, so their results are not comparable.")
+        if not call.accepts_changes and not any(one.text.startswith(what) for one in _doubts.warnings_of(plan.folder)):
+            cause = "" if has_other else ", since it has a test split for each seed, and they share one"
+            raise ValueError(
+                f"{what}{cause}. Give this call another `out` folder, or give --accept-changes or accept_changes=True "
+                "for a table that says so."
             )
+        _doubts.keep(plan.folder, [doubt])

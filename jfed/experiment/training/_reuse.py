@@ -29,7 +29,7 @@ from jfed.report._folder import _plain, files_of_seed, has_former_defaults
 
 _OF_TUNING = (f"{TUNING_CURVES}.json", "tuning.json", "tuned.json")  # the last says that the others are there
 _NOT_COPIED = ("trackers.json", "tensorboard", _doubts.FILE, "summary.json")
-_NEVER_MODIFIED = ("checkpoints", kept.FILE)  # which are large, and are replaced as a whole
+_NEVER_MODIFIED = ("checkpoints", kept.FILE, kept.OF_CLIENTS)  # which are large, and are replaced as a whole
 _ABSENT = object()
 
 

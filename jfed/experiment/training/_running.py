@@ -9,26 +9,41 @@ from typing import Any
 
 from jax.sharding import Mesh
 
-from jfed import _machine, _sizes, _stopwatch, mesh, report
+from jfed import _machine, _sizes, _stopwatch, mesh, messages, report
 from jfed._distributed import _processes
 from jfed.experiment import _released
-from jfed.experiment.folder import _facts, _folder
-from jfed.experiment.training import _grids, _reuse, _seeds, _training
+from jfed.experiment.folder import _facts, _folder, _logs
+from jfed.experiment.training import _grids, _keeping, _reuse, _seeds, _training
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._registering import leave_out_unfinished, write_index
 from jfed.experiment.training._tasks import Call, Task, without_programs
 from jfed.report import _caveats, _doubts
-from jfed.report._cells import Plan, key_of
+from jfed.report._cells import Plan, final_summary, key_of, seed_folder
 from jfed.report._numbers import at_edge
 
 
 def run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:
     """Trains the runs of a call that `registered` has opened: first those that need all processes, then the others."""
+    _say_what_is_not_kept(call, runs)
     spanning = [place for place, task in call.tasks.items() if task.cell.workload.spans_processes(task.cell.method)]
-    if spanning:
-        _run(whole, call, plans, {i: dataclasses.replace(runs[i], writer=_processes.index() == 0) for i in spanning})
-    with _processes.apart():
-        _run(whole, call, plans, {place: runs[place] for place in call.tasks if place not in spanning})
+    try:
+        if spanning:
+            is_first = _processes.index() == 0
+            _run(whole, call, plans, {i: dataclasses.replace(runs[i], writer=is_first) for i in spanning})
+        with _processes.apart():
+            _run(whole, call, plans, {place: runs[place] for place in call.tasks if place not in spanning})
+    finally:
+        _logs.forget_empty()
+
+
+def _say_what_is_not_kept(call: Call, runs: Mapping[int, report.Run]) -> None:
+    labels: dict[str, dict[str, None]] = {}
+    for place, task in call.tasks.items() if call.goal.keep_models is None else ():
+        folders = (seed_folder(runs[place].folder, seed) for seed in task.seeds)
+        if (text := _keeping.left_out(task.cell, task.traced)) and not all(final_summary(x, None) for x in folders):
+            labels.setdefault(text, {})[task.cell.label] = None
+    for text, own in labels.items():
+        messages.note(f"{text} ({', '.join(own)}).")
 
 
 def _run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, report.Run]) -> None:

@@ -39,6 +39,7 @@ class Task(NamedTuple):
     former: _released.Former | None  # if the folder has cells of an earlier release
     spread: _sizes.Spread | None = None  # of seed 0, for which an accelerator compiles all seeds
     events: Sequence[_effects.Event] = ()  # of its checks, from which caveats follow
+    faults: Sequence[str] = ()  # which it keeps, since an earlier release has begun its runs so
 
 
 class Call(NamedTuple):
@@ -72,11 +73,11 @@ def tasks(
     others = [_folder.read_cell(plan.folder) for plan in index]
     same_test = any(stored.same_test for stored in others if stored is not None)
     folder_of = {place: folders[place] if folders else None for place in chosen}
-    begun, doubts = {}, {}
+    begun, doubts, faults = {}, {}, {place: list[str]() for place in chosen}
     for place in chosen:
         with messages.collected() as doubts[place]:
             _ambiguities.check(cells[place], shared)
-            begun[place] = _begun(cells[place], folder_of[place], same_test)
+            begun[place] = _begun(cells[place], folder_of[place], same_test, faults[place])
     others += [stored for _, stored in begun.values()]
     has_released = any(stored is not None and stored.format <= _released.LAST_FORMAT for stored in others)
     # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
@@ -91,7 +92,9 @@ def tasks(
         for place, seeds in chosen.items():
             task = _task(*begun[place], configs[place], code[place], fixed[place], seeds, goal)
             task = task if len(checked) < _MANY else without_programs(task)
-            checked[place] = task._replace(doubts=doubts[place] + task.doubts, former=former.get(place))
+            checked[place] = task._replace(
+                doubts=doubts[place] + task.doubts, former=former.get(place), faults=faults[place]
+            )
             advance()
     return checked
 
@@ -106,14 +109,14 @@ def without_programs(task: Task) -> Task:
     return task._replace(traced=dataclasses.replace(task.traced, parts=None))
 
 
-def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Description | None]:
+def _begun(cell: Cell, folder: Path | None, same_test: bool, faults: list[str]) -> tuple[Cell, Description | None]:
     """A cell as it continues the runs in its folder, and what that folder holds."""
     stored = None if folder is None else _folder.read_cell(folder)
     if folder is None or stored is None:
         return _with_same_test(cell, same_test or cell.clients.same_test), None
     cell = _released.with_stored_wrappers(cell, stored)
-    cell = _continued(_released.with_stored_lists(cell, stored), stored)
-    return _released.with_stored_defaults(_released.as_begun(cell, stored), folder), stored
+    cell = _continued(_released.with_stored_lists(cell, stored, faults), stored)
+    return _released.with_stored_defaults(_released.as_begun(cell, stored, faults), folder, faults), stored
 
 
 def _continued(cell: Cell, stored: Description) -> Cell:

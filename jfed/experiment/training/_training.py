@@ -31,6 +31,7 @@ from jfed.experiment.training import _floats, _keeping, _participation, _seeds, 
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.experiment.training._padding import Padded, Room
+from jfed.report import _stored_costs
 from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
 from jfed.report._tested import BY_CLIENT
@@ -143,6 +144,7 @@ class Seeds:
 
     def __init__(self, run: report.Run, cell: Cell, traced: Traced, goal: Goal, title: str):
         self._run, self._cell, self._goal, self._title, self._room = run, cell, goal, title, Room(cell)
+        self._traced = traced
         self._floats_of = _floats.of_cell if traced.has_float_arguments else _floats.of_work
         self._parts = None if cell.differs_by_run else traced.parts or cell.made(*self._floats_of(cell))
 
@@ -171,7 +173,12 @@ class Seeds:
         if start.state_of is None:
             start = _Start(*place((start.params, start.key)))
         bar = f"{self._title}, {_words_for(shown)}" if shown else None
-        yield from _train_seed(own, cell, parts, examples, start, goal, bar, seed=seed, ahead=ahead)
+        wanted = _processes.by_first(
+            "models", lambda: _keeping.wanted(cell, self._traced, goal.keep_models, own.folder)
+        )
+        yield from _train_seed(
+            own, cell, parts, examples, start, goal, bar, kept_models=_keeping.Wanted(*wanted), seed=seed, ahead=ahead
+        )
 
 
 def unfinished(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal) -> list[int]:
@@ -203,26 +210,46 @@ def _words_for(seeds: Sequence[int]) -> str:
 
 def is_done(folder: Path, cell: Cell, goal: Goal) -> bool:
     """Whether the run in a folder has all that the cell and the goal ask for."""
-    summary = final_summary(folder, None)
-    if summary is None or (goal.keep_models and not (folder / kept.FILE).exists()):
+    if final_summary(folder, None) is None:
         return False
-    if final_summary(folder, cell.rounds) is None:
-        return _stopping.ends(report.rows(folder), cell, goal.metric, goal.order or max)
-    return not _lacks_last_model(folder, cell, goal)
+    is_at_end = final_summary(folder, cell.rounds) is not None
+    if not is_at_end and not _stopping.ends(report.rows(folder), cell, goal.metric, goal.order or max):
+        return False
+    return goal.keep_models is False or not _lacks_model(folder, cell, goal)
 
 
-def _lacks_last_model(folder: Path, cell: Cell, goal: Goal) -> bool:
-    """Whether another `result` asks a finished run for the model in its checkpoint; any other is only warned of."""
-    stored = _keeping.kept_round(folder) if goal.keep_models is not False else None
-    if stored is None:
-        return False
+def _lacks_model(folder: Path, cell: Cell, goal: Goal) -> bool:
+    """Whether a finished run must write models that it has not kept, or those of another round."""
+    stored, has_arrays = kept.read_contents(folder), (folder / kept.FILE).exists()
+    if stored.round is None:
+        return bool(goal.keep_models) and not has_arrays
     rows = report.rows(folder)
-    chosen = _keeping.chosen_round(rows, _keeping.chosen_by(cell, goal.metric, goal.result), goal.order or max)
-    if stored != chosen and chosen == rows[-1]["round"] == checkpoint.latest(folder / "checkpoints"):
+    chosen, last = _chosen_round(rows, cell, goal), rows[-1]["round"]
+    if stored.round == chosen and not (goal.keep_models and not (has_arrays and stored.is_whole)):
+        return False
+    if chosen == last == checkpoint.latest(folder / "checkpoints") or _may_start_again(cell, goal):
         return True
-    if stored != chosen:
-        _keeping.warn_of_round(folder, "model" if (folder / "model").exists() else kept.FILE, stored, chosen)
+    if stored.round != chosen and (stored.is_asked or cell.workload.keeps_weights):
+        _keeping.warn_of_round(folder, stored.round, chosen)
+    elif stored.round == chosen and cell.workload.keeps_weights:
+        raise ValueError(
+            f"compare(keep_models=True): {folder} has the model of round {chosen} only as it was kept by default, and "
+            "no checkpoint of that round. Leave out keep_models to use that model, or train in a new folder."
+        )
     return False
+
+
+def _may_start_again(cell: Cell, goal: Goal) -> bool:
+    """Whether a run trains again for a model that is asked for, which may cost too much time, or privacy."""
+    return bool(goal.keep_models) and not cell.workload.keeps_weights and "secret" not in cell.probes
+
+
+def _chosen_round(rows: _stopping.Rows, cell: Cell, goal: Goal) -> int:
+    return kept.chosen_round(rows, goal.metric, _result(cell, goal), goal.order or max)
+
+
+def _result(cell: Cell, goal: Goal) -> str:
+    return goal.result if cell.patience is None else "validation"
 
 
 def _train_seed(
@@ -234,13 +261,13 @@ def _train_seed(
     goal: Goal,
     title: str | None,
     *,
+    kept_models: _keeping.Wanted,
     seed: int,
     ahead: bool | Together,
 ) -> Generator:
     """Trains a seed, and pauses after each row. Without a title it shows no progress."""
-    keeps = goal.keep_models or (run.folder / kept.FILE).exists()
     by_default = sys.maxsize if cell.workload.keeps_checkpoint else _SMALL_STATE
-    most = sys.maxsize if keeps else by_default if goal.keep_models is None else 0
+    most = sys.maxsize if kept_models.is_asked else by_default if goal.keep_models is None else 0
     (trained_on, population, test), (params, key, state_of) = examples, start
     shapes = jax.eval_shape(parts.algorithm.init, params)
     keeps_last = tree.nbytes(shapes) <= most and most > 0
@@ -268,14 +295,13 @@ def _train_seed(
         may_diverge=True,
     )
     order, so_far = goal.order or max, list[dict[str, Any]]()
-    keeps_weights = keeps or (cell.workload.keeps_weights and goal.keep_models is None)
-    chosen_by = _keeping.chosen_by(cell, goal.metric, goal.result)
-    keeps_best = keeps_weights and chosen_by is not None
-    keeper = _keeping.Keeper(run, cell, parts, population, keeps or goal.keep_models)
+    chooses = _result(cell, goal) != "last"
+    keeps_best = kept_models.any and chooses
+    keeper = _keeping.Keeper(run, cell, parts, population, kept_models)
     with contextlib.closing(rows):  # type: ignore[type-var]
         for row, state in rows:
-            so_far = _with_row(so_far, row, run) if chosen_by else [row]
-            if keeps_best and row["round"] and not _stopping.since_best(so_far, str(chosen_by), order):
+            so_far = _with_row(so_far, row, run) if chooses else [row]
+            if keeps_best and row["round"] and _is_best(so_far, cell, goal):
                 keeper.keep(state, row["round"])
             if _stopping.ends(so_far, cell, goal.metric, order):
                 break
@@ -291,7 +317,7 @@ def _train_seed(
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:
         summary = _participation.never_counted(run, cell) | summary
     if keeps_best:
-        keeper.finish(state, row["round"], _keeping.chosen_round(so_far, chosen_by, order))
+        keeper.finish(state, row["round"], _chosen_round(so_far, cell, goal))
     else:
         keeper.keep(state, row["round"])
     if cell.workload.at_end is not None:
@@ -308,16 +334,15 @@ def _train_seed(
         own |= {"epsilon_lower_bound": audit.lower_bound(cell, population, seed)}
     if "invert" in cell.probes:
         own |= inversion.recovered(cell, population, seed, run.folder)
-    summary = summary | own | {"round": row["round"]}
+    summary = summary | own | _stored_costs.of_round(run.folder, row["round"]) | {"round": row["round"]}
     report.finish(run, summary, show=False)
     _processes.by_first("checkpoints", lambda: _prune(run, keeps_last))
-    if goal.keep_models is None and not (keeps_last or keeps_weights or seed):
-        messages.note(
-            "The trained models are not kept, since the training state of a run exceeds 64 MB. Give --keep-models or "
-            "keep_models=True to keep them."
-        )
     if "secret" in cell.probes:
         secret.forget(run)
+
+
+def _is_best(rows: _stopping.Rows, cell: Cell, goal: Goal) -> bool:
+    return _chosen_round(rows, cell, goal) == rows[-1]["round"]
 
 
 def _with_final_model(parts: Made) -> Algorithm:
@@ -365,20 +390,21 @@ def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
             f"{title} starts again from round 0, since it has no checkpoint to continue from. Give keep_models=True to "
             "keep a checkpoint in future."
         )
+    _stored_costs.keep(run.folder, run.summary, step or 0)
     (run.folder / "summary.json").unlink(missing_ok=True)
 
 
 def _lacks_chosen_model(run: report.Run, cell: Cell, goal: Goal) -> bool:
     """Whether a run must start again, since the model to keep is that of a round before its checkpoint."""
-    step, column = checkpoint.latest(run.checkpoints), _keeping.chosen_by(cell, goal.metric, goal.result)
-    if step is None or column is None or not goal.keep_models or (run.folder / kept.FILE).exists():
+    step, rows, stored = checkpoint.latest(run.checkpoints), report.rows(run.folder), kept.read_contents(run.folder)
+    has_arrays = (run.folder / kept.FILE).exists()
+    if step is None or not rows or _result(cell, goal) == "last" or (has_arrays and stored.round is None):
         return False
-    if cell.patience is not None:
-        return True
-    if cell.workload.keeps_weights or "secret" in cell.probes:  # which would cost too much time, or privacy
+    chosen = _chosen_round([row for row in rows if row["round"] <= step] or rows, cell, goal)
+    if has_arrays and stored.is_whole and stored.round is not None and stored.round >= chosen and not run.finished:
         return False
-    rows = report.rows(run.folder)
-    return bool(rows) and _keeping.chosen_round(rows, column, goal.order or max) < step
+    is_there = has_arrays and stored.is_whole and stored.round == chosen
+    return _may_start_again(cell, goal) and not is_there and chosen < step
 
 
 def _prune(run: report.Run, keeps_last: bool) -> None:
