@@ -14,7 +14,7 @@ import optax
 import pytest
 from flax import linen, nnx
 
-from jfed import algorithms, core, local, messages, models, run, sampling
+from jfed import algorithms, core, local, models, run, sampling
 from jfed._user_code import _purity
 
 CALLS = 0
@@ -538,8 +538,8 @@ def rounds_of(round):
     ("cases", "name", "words"),
     [(states, "listed", "`history`.*`state`"), (states, "previous", "`last`"), (draws, "bound", "`draw`.*server.rng")],
 )
-def test_a_round_in_python_warns_of_what_it_keeps_outside_its_state(cases, name, words):
-    with pytest.warns(messages.DoubtfulTraining, match=words):
+def test_a_round_in_python_may_keep_nothing_outside_its_state(cases, name, words):
+    with pytest.raises(ValueError, match=words):
         rounds_in_python(cases()[name])
 
 
@@ -571,7 +571,7 @@ def test_pytorch_may_be_scratch_space_but_neither_draw_nor_keep_momentum():
 
     rounds_in_python(trained)
     for function, name in ((with_momentum, "`kept`"), (never_loaded, "`net`")):
-        with pytest.warns(messages.DoubtfulTraining, match=name):
+        with pytest.raises(ValueError, match=name):
             rounds_in_python(function)
     with pytest.raises(ValueError, match="draws from a generator"):
         trace(lambda x: x + torch.randn(1).numpy())

@@ -111,12 +111,11 @@ def test_devices_compute_all_gradients_and_complete_fewer_steps_by_a_deadline():
     assert metrics_of(hurried, names=["steps"]) == [2]
 
 
-@pytest.mark.filterwarnings("ignore:.*it hides")
 def test_a_users_own_algorithm_has_one_gradient_a_step_unless_its_metrics_count_them():
     def own(method):
         return core.Algorithm(method.init, lambda *given: method.round(*given), method.params)
 
-    assert seconds_of(own(algorithms.ditto(SGD, strength=0.1, **ALL))) == 6
+    assert seconds_of(own(algorithms.fedavg(SGD, client_map=vectorised()))) == 6
     adiana = methods.make("adiana", vectorised())
     assert seconds_of(own(adiana)) == seconds_of(adiana) == 6 * 2
 

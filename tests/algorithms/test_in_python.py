@@ -296,13 +296,23 @@ NOISY = {"uplink": privacy.local_gaussian(clip=1.0, noise=1.0)}
     ("call", "options", "words"),
     [
         (lambda w, server: server.train_clients(w), {"aggregator": aggregate.median()}, "round has not called"),
-        (lambda w, server: server.train_clients(w)[0].loss, NOISY, "reply.loss: the noise"),
-        (lambda w, server: server.train_clients(w) + server.train_clients(w), NOISY, "several messages in a round"),
     ],
 )
 def test_a_round_that_bypasses_a_protection_is_warned(call, options, words):
     with pytest.warns(messages.ResultInDoubt, match=words):
         one_round(lambda params, state, server: (params, call(params, server)), **options)
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (lambda w, server: server.train_clients(w)[0].loss, "reply.loss: the noise"),
+        (lambda w, server: server.train_clients(w) + server.train_clients(w), "several messages in a round"),
+    ],
+)
+def test_a_round_that_bypasses_its_noise_is_refused(call, words):
+    with pytest.raises(ValueError, match=words):
+        one_round(lambda params, state, server: (params, call(params, server)), **NOISY)
 
 
 def test_a_program_that_is_traced_again_reads_the_present_variables():

@@ -303,3 +303,13 @@ def test_a_change_that_only_the_program_of_the_loss_shows_is_blamed_on_model_and
     path.write_text("2")
     with pytest.raises(ValueError, match=r"fedavg has changed \(its model, its loss or its metrics\)"):
         compared(["fedavg"], tmp_path / "a", loss=loss, rounds=1, resume=True)
+
+
+def test_rows_with_other_test_examples_share_a_table_only_if_that_is_accepted(tmp_path):
+    compared(["fedavg"], tmp_path, rounds=1)
+    given = {"rounds": 1, "resume": True, "test": {name: x[:20] for name, x in TEST.items()}}
+    with pytest.raises(ValueError, match="fedavg, from an earlier call, is tested on other examples.*accept_changes"):
+        compared({"new": "fedavg"}, tmp_path, **given)
+    assert not (tmp_path / "new").exists()
+    compared({"new": "fedavg"}, tmp_path, accept_changes=True, **given)
+    assert "not comparable" in str(compared({"new": "fedavg"}, tmp_path, **given).warnings)

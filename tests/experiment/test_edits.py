@@ -266,6 +266,16 @@ def test_a_time_stamp_in_a_round_in_python_can_be_accepted(loaded, outcome):
     assert outcomes == ["silent", "refused", "silent"]
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_another_path_of_a_log_can_be_accepted_under_a_budget(is_upgraded, loaded, outcome, monkeypatch):
+    factory = "work = local.sgd(lambda w, b, key: len(path), optax.sgd(0.1), batch_size=4)"
+    text = text_of("in_python", ("", f"path = os.environ['RATE']\n    {factory}", "1"))
+    outcome(loaded(text), privacy="local:1000")
+    if is_upgraded:
+        monkeypatch.setattr(_identity, "_installation", lambda: "a later jfed")
+    assert outcome(loaded(text, "8"), privacy="local:1000", accept_changes=True) == "silent"
+
+
 def test_a_file_to_which_a_round_writes_is_no_edit(loaded, outcome):
     text = text_of("in_python", ("", "pass", "open(FILE, 'a').write('1')"))
     assert [outcome(loaded(text)), outcome(loaded(text, "8"))] == ["silent", "silent"]

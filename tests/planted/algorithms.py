@@ -137,13 +137,6 @@ FAULTS = [
         "tests/algorithms/test_declaration.py -k without_a_server",
     ),
     Fault(
-        "declared: an epsilon is claimed beside a message without noise",
-        "jfed/algorithms/_declaring.py",
-        'if voids_noise and "noise" in metrics:',
-        "if False:",
-        "tests/algorithms/test_declaration.py -k no_epsilon",
-    ),
-    Fault(
         "released: a run claims an epsilon under a wrapper that compares clients",
         "jfed/algorithms/_round/encoded.py",
         'jnp.zeros_like(metrics["noise"])',
@@ -589,7 +582,7 @@ FAULTS = [
         "jfed/algorithms/_builder/_selection.py",
         "why=why, ",
         "",
-        "tests/algorithms/test_builder_hooks.py -k selection_warns",
+        "tests/algorithms/test_builder_hooks.py -k selection_is_refused",
     ),
     Fault(
         "settings: builder: metrics show an empty round under DP",
@@ -722,7 +715,7 @@ FAULTS = [
         "jfed/algorithms/in_python.py",
         "_WATCHED = 3",
         "_WATCHED = 1",
-        "tests/test_purity.py -k keeps_outside",
+        "tests/test_purity.py -k nothing_outside",
     ),
     Fault(
         "in python: a second training repeats the batches",

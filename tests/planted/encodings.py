@@ -85,8 +85,8 @@ FAULTS = [
     ),
     Fault(
         "encoding: the kept model is that of the last round",
-        "jfed/experiment/training/_keeping.py",
-        ' or result == "validation"',
+        "jfed/experiment/kept.py",
+        '"validation": f"validation_{metric}", ',
         "",
         "tests/experiment/test_chosen_round.py -k asked_for_its_model",
     ),

@@ -273,15 +273,8 @@ FAULTS = [
         "one delta: stored rows get the default delta",
         "jfed/experiment/_dp_fedavg.py",
         "rounds=done, delta=delta",
-        "rounds=done, delta=delta_of(num_clients)",
+        "rounds=done, delta=num_clients**-1.1",
         "tests/experiment/test_stored_epsilons.py -k killed",
-    ),
-    Fault(
-        "one delta: rows without a guarantee get an epsilon",
-        "jfed/experiment/_released/_epsilons.py",
-        "if cell.workload.exposes or cell.workload.exposes_clients:",
-        "if False:",
-        "tests/experiment/test_stored_epsilons.py -k without_a_guarantee",
     ),
     Fault(
         "devices: a resumed run takes the newest winner",

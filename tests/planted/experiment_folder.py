@@ -148,7 +148,7 @@ FAULTS = [
         "jfed/experiment/folder/_identity.py",
         "*_metrics_of_host(cell), *made]",
         "*_metrics_of_host(cell)]",
-        "tests/experiment/test_edits.py -k stay_in_doubt",
+        "tests/experiment/test_edits.py -k are_refused_until",
     ),
     Fault(
         "edits: the work of a round in Python is not described",
@@ -211,14 +211,14 @@ FAULTS = [
         "jfed/experiment/folder/_changes.py",
         "if new.program.endswith(CALLS_HOST):",
         "if False:",
-        "tests/experiment/test_edits.py -k release_warns",
+        "tests/experiment/test_edits.py -k release_is_refused",
     ),
     Fault(
         "edits: an upgrade refuses the variables of a round in Python",
         "jfed/experiment/folder/_changes.py",
         "if new.program.endswith(IN_PYTHON):",
         "if False:",
-        "tests/experiment/test_edits.py -k release_warns",
+        "tests/experiment/test_edits.py -k under_a_budget",
     ),
     Fault(
         "edits: the cells of a table are not compared",
@@ -232,7 +232,7 @@ FAULTS = [
         "jfed/experiment/folder/_untraced.py",
         "WITH_VARIABLES.set(False)",
         "WITH_VARIABLES.set(True)",
-        "tests/experiment/test_edits.py -k only_warns",
+        "tests/experiment/test_edits.py -k under_a_budget",
     ),
     Fault(
         "edits: a log is forgotten when it has entries",

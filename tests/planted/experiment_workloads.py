@@ -309,7 +309,7 @@ FAULTS = [
         "jfed/experiment/_workloads/data/public.py",
         '"the moments for standardising": has_moments',
         '"the moments for standardising": False',
-        "tests/experiment/test_protections.py -k no_epsilon",
+        "tests/experiment/test_protections.py -k dp_fedavg_is_refused",
     ),
     Fault(
         "language model: each round reads the first batches",

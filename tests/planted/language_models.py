@@ -45,7 +45,7 @@ FAULTS = [
     Fault(
         "long runs: the last model is kept in place of the chosen one",
         "jfed/experiment/training/_training.py",
-        "keeps_weights and chosen_by is not None\n",
+        "kept_models.any and chooses\n",
         "False\n",
         RUNS + "table_reports",
     ),

@@ -1,4 +1,4 @@
-"""Faults in the defaults of privacy budgets and secure sums."""
+"""Faults in the defaults of privacy budgets, secure sums and kept models."""
 
 from planted import Fault
 
@@ -78,7 +78,7 @@ FAULTS = [
         "jfed/experiment/_protections/secret.py",
         "_secrets.fresh().tolist()",
         "[1, 2]",
-        "tests/experiment/test_spending.py -k secret",
+        "tests/experiment/test_spending.py -k outlives_a_kill",
     ),
     Fault(
         "signal: local DP is advised too few clients",
@@ -136,5 +136,89 @@ FAULTS = [
         "if _is_list(vocabulary) else",
         "if False else",
         "tests/data/test_words.py -k list_of_words",
+    ),
+    Fault(
+        "secret: a kept model has the noise of its seed",
+        "jfed/experiment/_protections/secret.py",
+        "if cell.grid or not (keeps or was_secret):",
+        "if True:",
+        "tests/experiment/test_spending.py -k nothing_exact",
+    ),
+    Fault(
+        "secret: an experiment hands out its model",
+        "jfed/experiment/training/_keeping.py",
+        "traced.protections[SEEDED] or cell.grid",
+        "cell.grid",
+        "tests/experiment/test_spending.py -k hands_out_no_model",
+    ),
+    Fault(
+        "secret: a derived key is a part of the noise",
+        "jfed/_training/_chacha20.py",
+        "[None], _OF_FOLDING)",
+        "[None], _OF_BITS)",
+        "tests/privacy/test_keys.py -k separate_streams",
+    ),
+    Fault(
+        "secret: the key of a round has 64 bits",
+        "jfed/_training/_keys.py",
+        " or _chacha20.is_secret(key):",
+        ":",
+        "tests/privacy/test_keys.py -k all_bits",
+    ),
+    Fault(
+        "secret: exact losses lie beside a private model",
+        "jfed/experiment/recording.py",
+        'column.startswith("train_") or ',
+        "",
+        "tests/privacy/test_keys.py -k no_noise_covers",
+    ),
+    Fault(
+        "delta: few clients have a large one",
+        "jfed/privacy/budgets.py",
+        "min(_DELTA, units**-1.1)",
+        "units**-1.1",
+        "tests/experiment/test_spending.py -k delta_of_all",
+    ),
+    Fault(
+        "range: a secure sum goes on clipping",
+        "jfed/privacy/secure.py",
+        "+ _WIDENING * widened",
+        "+ 0 * widened",
+        "tests/privacy/test_secure.py -k widens",
+    ),
+    Fault(
+        "range: a client's state does not follow its clipped message",
+        "jfed/privacy/secure.py",
+        "        peaks.append(jnp.max(jnp.abs(values.astype(float)), initial=0.0) / most)\n",
+        "",
+        "tests/privacy/test_secure.py -k control_variates",
+    ),
+    Fault(
+        "kept: a run has no model by default",
+        "jfed/experiment/training/_keeping.py",
+        "any=by_default or has_models",
+        "any=has_models",
+        "tests/experiment/test_kept.py -k however_large",
+    ),
+    Fault(
+        "kept: a model of another round loads",
+        "jfed/experiment/kept.py",
+        "if stored is None or final_summary(folder, None) is None:",
+        "if True:",
+        "tests/experiment/test_kept.py -k only_for_the_round",
+    ),
+    Fault(
+        "resuming: stored rounds have today's costs",
+        "jfed/report/_stored_costs.py",
+        "end.get(name, last)",
+        "last",
+        "tests/experiment/test_kept.py -k what_was_counted",
+    ),
+    Fault(
+        "resuming: a list of settings stays a log",
+        "jfed/experiment/folder/_logs.py",
+        "_logs.items() if not log]",
+        "_logs.items() if False]",
+        "tests/experiment/test_edits.py -k no_run_has_filled",
     ),
 ]

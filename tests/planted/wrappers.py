@@ -16,8 +16,8 @@ FAULTS = [
     Fault(
         "wrappers: two rounds in one keep their epsilon",
         "jfed/experiment/_protections/flows.py",
-        "if trainings <= 1:",
-        "if trainings <= 2:",
+        "if trainings > 1:",
+        "if trainings > 2:",
         f"{_NOISE} -k a_recorded_run",
     ),
     Fault(
@@ -54,13 +54,6 @@ FAULTS = [
         "cell.rounds) != 1)",
         "cell.rounds) < 1)",
         f"{_METHODS} -k a_stored_run_can_go_on",
-    ),
-    Fault(
-        "wrappers: a row whose guarantee is void has an epsilon",
-        "jfed/experiment/_wrappers/kinds.py",
-        "_declaration.VOID if cell.voided else mechanism.guarantee",
-        "mechanism.guarantee",
-        f"{_NOISE} -k such_a_row",
     ),
     Fault(
         "wrappers: a plain round beside a secure one passes",

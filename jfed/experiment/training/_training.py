@@ -323,13 +323,14 @@ def _train_seed(
     if cell.workload.at_end is not None:
         summary |= cell.workload.at_end(run, parts.global_model(state, population)) or {}
     own = parts.summarise(state, test, population)  # which may use the state up
-    if taken := sorted(own.keys() & row.keys()):
+    for name in sorted(own.keys() & row.keys()):
         messages.warn(
             messages.Notice,
-            f"compare(summarise): the run already records {taken} at each evaluation, so tables show those values and "
-            "not the ones from `summarise`",
-            "Return your results under other names",
+            f"compare(summarise): your result {name!r} is in the column 'summarise_{name}', since the run already "
+            f"records {name!r} at each evaluation",
+            "Return your result under another name",
         )
+        own = {f"summarise_{name}" if other == name else other: x for other, x in own.items()}
     if "audit" in cell.probes:
         own |= {"epsilon_lower_bound": audit.lower_bound(cell, population, seed)}
     if "invert" in cell.probes:
