@@ -190,6 +190,7 @@ def pretrained(
     bits: int | None = None,
     head: str | None = None,
     mesh: Mesh | None = None,
+    ignore_adapter: bool = False,
 ) -> tuple[Any, Tree]:
     """Loads a pretrained transformer or ResNet, and returns `(model, params)`.
 
@@ -244,6 +245,7 @@ def pretrained(
         whose two outputs for each token are the logits of the start and the end.
       mesh: with an axis "model", along which the matrices of a transformer are split while they load, so that no device
         or process holds the whole model. `jax.tree.map(lambda x: x.sharding.spec, params)` says how.
+      ignore_adapter: loads the model of a folder without the PEFT adapter that lies beside it.
 
     Returns:
       The model, a `Pretrained` for a transformer and a `Model` for a ResNet, and its parameters.
