@@ -348,6 +348,7 @@ def record(
             shown |= {"MFU": f"{100 * rates['mfu']:.1f} %"} if "mfu" in rates else {}
             advance(done, **shown)
             yield from handed_over(row, model)
+    divergence.end()
 
 
 def fairness(

@@ -13,7 +13,7 @@ from jfed import _validate, data
 from jfed._programs import _head
 from jfed.core import Population, Tree
 from jfed.experiment._by_name import Values
-from jfed.experiment._workloads import blueprints, class_metrics, fitting, host_metrics, objective, parties
+from jfed.experiment._workloads import blueprints, class_metrics, fitting, host_metrics, objective, parties, rates
 from jfed.experiment._workloads.blueprints import Blueprint, Task
 from jfed.experiment._workloads.clients import Clients, examples_of
 from jfed.experiment._workloads.data import frames, held_out, labels, public, pytorch
@@ -53,6 +53,14 @@ class Examples(Workload):
     def with_blueprint(self, fields: Values) -> Self:
         """The workload with model, loss and metrics for these fields."""
         return dataclasses.replace(self, **_with_model(self.request, self.blueprint._replace(**fields), self.task))
+
+    @functools.cached_property
+    def stable_rate(self) -> float | None:
+        """That of a regression by the usual loss, unless its examples are elsewhere or have yet to arrive."""
+        has_own_loss = "loss" in self.request.values
+        if not self.task.is_regression or has_own_loss or self.sites is not None or self.clients.are_streams:
+            return None
+        return rates.stable(self.clients.of_seed(0)[0], self.blueprint.inputs)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Adds the task, how the inputs are scaled, and the accuracy of a guess, for `report/_chance`."""

@@ -5,6 +5,7 @@ assumes inputs under "x", classes, or a single device.
 """
 
 import dataclasses
+import functools
 import json
 from collections.abc import Callable, Mapping, Sequence, Set
 from pathlib import Path
@@ -243,6 +244,11 @@ class Workload:
     def with_blueprint(self, fields: Values) -> "Workload":
         """The workload whose model is built with other fields of its blueprint, such as those of `statistics_of`."""
         return self
+
+    @functools.cached_property
+    def stable_rate(self) -> float | None:
+        """The default learning rate, if the training examples decide it."""
+        return None
 
     def defaults(self, declared: declare.Method) -> Values:
         """The values that replace the defaults of `compare` for a method of this kind, such as its sampler."""

@@ -10,11 +10,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
+from torch._subclasses.fake_tensor import is_fake
 from torch.export.graph_signature import InputKind, OutputKind
 from torch.fx import Node
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from torch.nn import functional
-from torch.utils._pytree import tree_map, tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from jfed import _machine, _torch
 from jfed.models._from_torch import lines
@@ -106,6 +107,7 @@ class _Explicit(OnTheCpu):
 
     gradient_call: Sequence[traceback.FrameSummary] = ()  # of `torch.autograd.grad`, which few exports survive
     sized_by_data: Sequence[traceback.FrameSummary] = ()  # the first call whose result has a shape that data decide
+    trained: tuple[torch.Tensor, ...] = ()  # that need a gradient, but are no inputs of the export
 
     def call(self, function: Any, args: tuple, kwargs: dict) -> Any:
         if function is torch._is_all_true:  # by which torch.distributions checks values, which are not known here
@@ -122,6 +124,8 @@ class _Explicit(OnTheCpu):
             function, args = torch.group_norm, (args[0], args[0].shape[1], *map(kwargs.get, ("weight", "bias", "eps")))
             kwargs = {}
         if torch.is_grad_enabled():
+            given = filter(torch.is_tensor, tree_leaves((args, kwargs)))
+            self.trained += tuple(x for x in given if x.requires_grad and not is_fake(x))
             return self._noted(function(*args, **kwargs))
         args, kwargs = tree_map(lambda x: x.detach() if getattr(x, "requires_grad", False) else x, (args, kwargs))
         result = self._noted(function(*args, **kwargs))
@@ -181,12 +185,17 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
             node.meta["frames"] = [(one.filename, one.lineno, one.name) for one in caller.explicit.sized_by_data]
     held = {nodes[spec.arg.name]: spec.target for spec in signature.input_specs if spec.kind != InputKind.USER_INPUT}
     names = tensors_of(caller).keys()
+
+    def constant(x: torch.Tensor) -> torch.Tensor:
+        """The exporter may have detached it."""
+        return next((own for own in caller.explicit.trained if own.data_ptr() == x.data_ptr()), x)
+
     return Program(
         nodes=list(nodes.values()),
         inputs=[nodes[name] for name in signature.user_inputs],
         outputs=[nodes[name] for name in signature.user_outputs],
         names={node: target for node, target in held.items() if target in names},
-        constants={node: program.constants[target] for node, target in held.items() if target not in names},
+        constants={node: constant(program.constants[target]) for node, target in held.items() if target not in names},
         changed={spec.target: nodes[spec.arg.name] for spec in signature.output_specs if spec.kind in _MUTATIONS},
     )
 

@@ -245,8 +245,8 @@ def _registered_as(constant: torch.Tensor, module: torch.nn.Module, node: Node) 
     if name is None and any(x.requires_grad and is_it(x) for x in (constant, *held_by(module))):
         what = (
             "a tensor requires a gradient but is not a registered parameter of the module, so it would not be "
-            "trained. Register the tensor (for example, use nn.ModuleList instead of a list), compute it in forward, "
-            "or detach it"
+            "trained. Register the tensor (for example, use nn.ModuleList instead of a list, and call layers through "
+            "self), compute it in forward, or detach it"
         )
         raise lines.refusal(what, lines.of_node(next(iter(node.users))))
     return name

@@ -1,7 +1,9 @@
-"""Finds tensors that share memory without being one object, and keeps that in copies of their module."""
+"""Finds tensors that share memory without being one object, and copies a module with all that its parts share."""
 
 import copy
 import itertools
+import operator
+import types
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
@@ -48,7 +50,49 @@ def copied(module: torch.nn.Module, tensors: Iterable[torch.Tensor], memo: dict[
         if tensor is not None and tensor.nbytes == array.nbytes:
             entries = copy.deepcopy(tensor, memo).detach().view(-1).view(torch.uint8)
             memo[id(array)] = entries.numpy().view(array.dtype).reshape(array.shape)
-    return copy.deepcopy(module, memo)
+    made = copy.deepcopy(module, memo)
+    for layer in made.modules():
+        _rebound(vars(layer), memo)
+    return made
+
+
+def _rebound(value: Any, memo: dict[int, Any]) -> Any:
+    """An attribute of a copy, in which functions hold the copy's layers: `copy.deepcopy` leaves them the original's."""
+    if isinstance(value, dict | list):
+        for place, x in list(value.items() if isinstance(value, dict) else enumerate(value)):
+            if (new := _rebound(x, memo)) is not x:
+                value[place] = new
+    elif isinstance(value, types.FunctionType):
+        return _of_copy(value, memo)
+    return value
+
+
+def _of_copy(value: Any, memo: dict[int, Any]) -> Any:
+    """What stands in the copy for something that a function holds; it is the same object if no part was copied."""
+    if id(value) in memo:
+        return memo[id(value)]
+    if type(value) in (list, tuple):
+        parts = [_of_copy(x, memo) for x in value]
+        return value if all(map(operator.is_, parts, value)) else type(value)(parts)
+    if isinstance(value, types.MethodType) and id(value.__self__) in memo:
+        return types.MethodType(value.__func__, memo[id(value.__self__)])
+    if not isinstance(value, types.FunctionType):
+        return value
+    memo[id(value)] = value  # which a function that calls itself holds
+    cells = tuple(_cell_of_copy(cell, memo) for cell in value.__closure__ or ())
+    defaults = _of_copy(value.__defaults__, memo)
+    if defaults is not value.__defaults__ or any(map(operator.is_not, cells, value.__closure__ or ())):
+        new = types.FunctionType(value.__code__, value.__globals__, value.__name__, defaults, cells)
+        new.__kwdefaults__ = value.__kwdefaults__
+        memo[id(value)] = new
+    return memo[id(value)]
+
+
+def _cell_of_copy(cell: types.CellType, memo: dict[int, Any]) -> types.CellType:
+    if cell == types.CellType():  # its variable has no value yet
+        return cell
+    new = _of_copy(cell.cell_contents, memo)
+    return cell if new is cell.cell_contents else types.CellType(new)
 
 
 def _is_plain(x: torch.Tensor) -> bool:
