@@ -39,6 +39,7 @@ class Evaluation(NamedTuple):
     of_newcomers: Callable[[Tree, Tree, Population, "Newcomers | None"], Means] | None = None
     of_state: Callable[[Tree], Means] = lambda state: {}  # those results of `means` that need no examples
     predictions: Callable[[Tree, Tree, Population], Tree] | None = None  # of streams: "y" and "outputs", by client
+    adapted: Callable | None = None  # `((global model, population, key), id) -> params`, if clients adapt for a test
 
     def changed_by(self, around: Callable[..., Means]) -> "Evaluation":
         """The evaluation whose means on any test set are `around(the function for that set, its arguments...)`."""
@@ -190,9 +191,8 @@ def of_metrics(
 
         return evaluate_fn
 
-    evaluation = Evaluation(
-        tested, on_seen(means), on_seen(by_client), on_seen(of_newcomers) if has_newcomers else None
-    )
+    of_held_out = on_seen(of_newcomers) if has_newcomers else None
+    evaluation = Evaluation(tested, on_seen(means), on_seen(by_client), of_held_out, adapted=adapted)
     return evaluation._replace(predictions=on_seen(predictions)) if who.are_streams and scored.metrics else evaluation
 
 
