@@ -2,7 +2,7 @@
 
 Bytes, clocks, privacy checks, refusals and the tests of a comparison read this one record. A `Declared` method carries
 it, also through `_replace`. A round that jfed has made has it as a mark too, so that it survives a new `Algorithm` of
-the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` warns if these are
+the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` refuses it if these are
 wrong.
 
 Notation: N clients in the population, C in a cohort.
@@ -11,7 +11,6 @@ Notation: N clients in the population, C in a cohort.
 import dataclasses
 import functools
 import inspect
-import math
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -59,7 +58,7 @@ class Message(NamedTuple):
       summed: whether the server sees only its sum over clients, which `summed_as` then protects.
       reads_examples: how it depends on examples outside the gradient, if it does; DP-SGD is then refused. `work.whole`
         and the methods of `Client` need no entry, since they refuse DP-SGD when they are used.
-      further_gradients: how it depends on more than one gradient a step, if it does; DP-SGD then warns.
+      further_gradients: how it depends on more than one gradient a step, if it does; DP-SGD is then refused.
       is_sent: `params -> bool`, for a message that only some models need.
     """
 
@@ -118,10 +117,6 @@ class Guarantee(NamedTuple):
     delta: float
     spent: Callable[[int, np.ndarray], float] | None
     of_clients: Callable[[int, np.ndarray], np.ndarray] | None = None
-
-
-VOID = Guarantee(math.inf, 0.0, spent=None)
-"""Of a method with noise whose model has also taken something from the data without it."""
 
 
 class Covered(NamedTuple):

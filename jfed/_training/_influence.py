@@ -117,7 +117,7 @@ def check_bypasses(declaration: Declaration, sent: Sequence[Message], state: Tre
     """Refuses those of a method's messages that bypass its secure sum, or the noise of an uplink in its `state`."""
     is_secure = getattr(declaration.parts.summed_as, "by_clients", False)
     for message in filter(bypasses_uplink, sent):
-        OwnNoise.warn_in(
+        OwnNoise.refuse_in(
             state,
             declaration.name,
             f"clients send {message.name}",
@@ -157,7 +157,7 @@ class OwnNoise(NamedTuple):
     """The state of an uplink whose noise covers one message in a round."""
 
     @classmethod
-    def warn_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
+    def refuse_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
         """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider."""
         if nodes(state, cls):
             raise ValueError(

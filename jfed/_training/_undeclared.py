@@ -34,7 +34,7 @@ def hidden_in(algorithm: Algorithm) -> list[Declaration]:
     return found
 
 
-def warn_of_time(where: str, algorithm: Algorithm) -> None:
+def check_time(where: str, algorithm: Algorithm) -> None:
     """Raises a `ValueError` if a clock would miss some of the work of a hidden method."""
     for inner in hidden_in(algorithm):
         if inner.works_more():
@@ -44,7 +44,7 @@ def warn_of_time(where: str, algorithm: Algorithm) -> None:
             )
 
 
-def warn_of_sampling(algorithm: Algorithm) -> None:
+def check_sampling(algorithm: Algorithm) -> None:
     """Raises a `ValueError` if the clients of a hidden method had to be drawn from the secret of its server."""
     for inner in hidden_in(algorithm):
         if inner.secret is not None:

@@ -96,7 +96,7 @@ def by_part(where: str, options: dict[str, Any], *parts: str) -> dict[str, Any]:
 
     def init_fn(message: dict) -> dict:
         state = {name: uplink.init(message[name]) for name in parts}
-        OwnNoise.warn_in(state, where, *SENDS_MORE)
+        OwnNoise.refuse_in(state, where, *SENDS_MORE)
         return state
 
     def update_fn(message, state, params=None, *, key, **extra_args):

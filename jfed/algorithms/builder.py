@@ -132,7 +132,7 @@ def build(
         from `batch.params` to `params`. Later steps and `up` get the new context. It cannot change running statistics,
         and under DP-SGD it may read only `params` and `step` of the batch.
       select: `(cohort, params, state, server) -> (chosen, state)`, where `chosen` [C] bool says which of the sampled
-        clients take part. The `Cohort` has no examples. It needs `update`, and voids user-level DP with a warning.
+        clients take part. The `Cohort` has no examples. It needs `update`, and is refused under user-level DP.
       tested_model: `(params, state) -> tree`, the global model to test, which is `params` of the method.
       gradients: for a work that only computes a gradient, such as `local.gradient`, which `up` then gets in place of
         `last`. It is the number of gradients of a client in a round, with those of `client.gradient`, or a function of

@@ -315,7 +315,7 @@ def timed(algorithm: Algorithm, duration: Duration, *, by_traffic: bool = False)
             )
         steps = declaration.gradient_steps(cohort, key)
         if "gradients_of_each" not in metrics:
-            _undeclared.warn_of_time("timed", algorithm)
+            _undeclared.check_time("timed", algorithm)
         if declaration.gradients == 1:  # a user's own round around `build(gradients=)` passes on only its metrics
             steps = steps * metrics.get("gradients_of_each", 1)
         seconds = duration(jax.random.fold_in(_keys.portable(key), _keys.STOPWATCH), cohort._replace(steps=steps))

@@ -214,7 +214,7 @@ def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:
 
 def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
     cure = f"Add the noise first, as in optax.chain(local_gaussian(...), {where}(...))"
-    OwnNoise.warn_in(
+    OwnNoise.refuse_in(
         compressor,
         where,
         f"the noise is added inside {where}, where the clients' later messages cancel the noise of earlier ones",

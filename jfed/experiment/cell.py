@@ -95,7 +95,6 @@ class Cell:
     patience: int | None = None  # evaluations without progress on validation data, after which a run ends
     equal_weights: bool | None = None  # None leaves it to the protocol
     has_given_cohorts: bool = False  # whether its sampler is that of the option `cohorts`
-    voided: str = ""  # why its noise gives no epsilon, and after a full stop the fix; only its trace shows that
     as_written: Callable[[], "Cell"] | None = None  # plans it without what it inherits, if that changes its results
     inherits: bool = True  # False if its runs began before version 0.8, where that changes their results
     run: seen.Run = seen.Run()  # for which it makes its parts, if they hold examples  # noqa: RUF009

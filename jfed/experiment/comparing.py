@@ -161,8 +161,9 @@ def compare(
         label or number. `seed=2` is short for the first. It implies `resume`.
       order: `min` if less of the metric is better, `max` if more is, or a dict of these by metric. By default it is
         what `declare.metrics` has declared, or what the name of a common metric tells.
-      keep_models: True keeps the final models, for `experiment.load_model`, and the last checkpoint, from which more
-        rounds continue. By default a language model and a checkpoint of at most 64 MB are kept; False keeps none.
+      keep_models: by default a run keeps its global model, those of its clients up to 1 GB, and a checkpoint of at most
+        64 MB, from which more rounds continue. True keeps all of any size, and under differential privacy implies
+        `secret`; False keeps none.
       data_name: of the data set, for the caption.
       protocol: the clients, test examples, recipe, model and kind of result of a paper: "pfllib", "moon",
         "fl_simulator", "fedntd", "fedproto", "heterofl"; for graphs "openfgl", "fedpub", "fedgcn"; or an
@@ -248,6 +249,7 @@ def _compared(
                 raise
             design, cells = as_stored
         goal, orders = _goal.of(cells, options, workloads.protocol)
+    _verdict.check_planned(of_cells, may_diverge=_is_on(options, "may_diverge"))
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
     seeds = _jobs.number_of_seeds(job, options["seeds"])
     if workloads.sites is not None:

@@ -131,7 +131,7 @@ Numbers = Any
 def buyer(sampler: Sampler, auction: Auction, *, bids: Numbers, values: Numbers | None = None) -> Sampler:
     """A sampler that keeps the clients which an auction buys from; the others are absent.
 
-    A method with user-level DP warns that no epsilon holds: a bid decides who else takes part.
+    A method with user-level DP is refused, since no epsilon would hold: a bid decides who else takes part.
 
     Args:
       sampler: draws the bidders; a client that is drawn twice bids once.
@@ -152,7 +152,7 @@ def paying(algorithm: Algorithm, auction: Auction, *, bids: Numbers, values: Num
     Put it around `systems.clocked`, not inside, so that only clients that were bought take time and energy. Clients
     that come too late are paid.
 
-    A method with user-level DP warns that no epsilon holds: a bid decides who else takes part.
+    A method with user-level DP is refused, since no epsilon would hold: a bid decides who else takes part.
 
     Args:
       algorithm: the method whose cohorts bid; a client that is drawn twice bids once.

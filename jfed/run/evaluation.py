@@ -70,7 +70,7 @@ def _evaluate(metrics: Traced, batch_size: int, params: Tree, examples: Tree) ->
         place = i * batch_size + jnp.arange(batch_size)
         return _add(sums, metrics, params, examples, jnp.minimum(place, size - 1), place < size)
 
-    sums, first = _first_sums("evaluate", metrics), 0
+    sums, first = _first_sums("evaluate", metrics, is_one_batch=size == batch_size), 0
     if compatibility.checks_types():  # the metrics communicate, and the first batch gives the sums their types
         sums, first = step(jnp.int32(0), sums), 1
     return _means(jax.lax.fori_loop(first, -(-size // batch_size), step, sums))
@@ -360,13 +360,14 @@ def batch_of(examples: Tree, batch_size: int) -> Tree:
     return jax.eval_shape(lambda examples: tree.take(examples, jnp.zeros(batch_size, jnp.int32)), examples)
 
 
-def _first_sums(where: str, metrics: Traced) -> dict[str, jax.Array]:
+def _first_sums(where: str, metrics: Traced, *, is_one_batch: bool = False) -> dict[str, jax.Array]:
     """Sums [2] of totals and counts, which are 0; metrics in which examples influence each other are refused."""
-    if not _validate.takes(metrics.function, "real") and influence_each_other(metrics.function, *metrics.shapes):
+    may_mix = is_one_batch or _validate.takes(metrics.function, "real")
+    if not may_mix and influence_each_other(metrics.function, *metrics.shapes):
         raise ValueError(
-            f"{where}(metrics): in these metrics the examples of a batch influence each other, so the result depends "
-            "on batch_size and on the padding of the last batch. Compute each example independently, or give the "
-            "metrics function an argument `real` (one bool per row) and exclude the padding rows, where it is False."
+            f"{where}(metrics): in these metrics the examples of a batch influence each other, so the result would "
+            "depend on the batches and their padding. Compute each example independently, take all examples as one "
+            "batch, or give the function an argument `real`, one bool per row, and ignore the rows where it is False."
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 

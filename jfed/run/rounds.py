@@ -201,7 +201,7 @@ def sampled_round(
     if declaration.secret is not None:
         sample_key = declaration.secret(sample_key)
     if declaration.round_by == "unknown":
-        _undeclared.warn_of_sampling(algorithm)
+        _undeclared.check_sampling(algorithm)
     with _purity.tracing({"round": algorithm.round, "sampler": sampler}):
         return _cores.entered(algorithm.round)(state, sampler(population, sample_key, t), round_key)
 

@@ -94,7 +94,7 @@ def clocked(
       sends: when devices may send, such as on WiFi. A client waits for it with its update, and need stay `available`
         only while it trains. By default it sends at once.
 
-    A method with differential privacy warns under `first`, `available` and most selections: one client then decides
+    A method with differential privacy is refused under `first`, `available` and most selections: one client then decides
     about others, and no epsilon holds.
 
     Returns:
@@ -113,7 +113,7 @@ def clocked(
     if unfinished not in ("lost", "sent"):
         raise ValueError(f'clocked(unfinished={unfinished!r}): choose "lost" or "sent".')
 
-    _undeclared.warn_of_time("clocked", algorithm)
+    _undeclared.check_time("clocked", algorithm)
     rules = Rules(fleet, batch_size, deadline, available, sends, unfinished, network, server)
     declaration = dataclasses.replace(_declaration.of(algorithm), clock=_described(rules, first, selection))
     if declaration.is_asynchronous:

@@ -12,7 +12,7 @@ from helpers import plain_defences as plain
 from helpers.cases import cases
 from helpers.plain_defences import CLIENTS, KEY, NUMBERS, SLOTS, as_rows, as_tree, first_round, make_rounds, slots_by_id
 
-from jfed import aggregate, local, messages
+from jfed import aggregate, local
 from jfed.aggregate.filters import _some_coordinates
 
 ROUNDS = make_rounds()
@@ -274,13 +274,13 @@ def test_fltrust_says_that_it_cannot_train_a_model_whose_head_stays_at_the_clien
     ("rule", "words"),
     [(aggregate.rlr, "reverses every coordinate"), (functools.partial(aggregate.multi_krum, 1), "leaves out none")],
 )
-def test_a_rule_warns_if_it_counts_more_messages_than_it_gets(rule, words):
+def test_a_rule_is_refused_if_it_counts_more_messages_than_it_gets(rule, words):
     def trace(aggregator, slots):
         stack, weights = jnp.ones((slots, 2)), jnp.ones(slots)
         jax.eval_shape(lambda: aggregator.update(stack, aggregator.init(stack[0]), weights=weights, key=KEY))
 
     trace(rule(4), slots=4)
-    with pytest.warns(messages.DoubtfulTraining, match=f"at most 3 messages a round, so it {words}"):
+    with pytest.raises(ValueError, match=f"at most 3 messages a round, so it {words}"):
         trace(rule(4), slots=3)
-    with pytest.warns(messages.DoubtfulTraining, match="at most 3 messages"):
+    with pytest.raises(ValueError, match="at most 3 messages"):
         trace(aggregate.bucketing(rule(4), 2), slots=6)

@@ -13,7 +13,7 @@ from helpers.small_comparisons import compared
 from methods import KEY
 from problem import NET, SIZES, cohort_of, examples_of
 
-from jfed import algorithms, local, messages, models, poisoning, privacy, tree
+from jfed import algorithms, local, models, poisoning, privacy, tree
 from jfed.clients import lanes
 
 build = functools.partial(algorithms.build, client_map=lanes(1))
@@ -184,8 +184,8 @@ def test_a_client_with_a_negative_weight_in_a_share_is_dropped():
     check_close([state.server, metrics["dropped"]], [SIZES[3], 1])
 
 
-def test_a_model_that_is_sent_as_an_update_warns():
-    with pytest.warns(messages.DoubtfulTraining, match="it sends the trained model"):
+def test_a_model_that_is_sent_as_an_update_is_refused():
+    with pytest.raises(ValueError, match="it sends the trained model"):
         jax.eval_shape(lambda: one_round(build(WORK, up=lambda first, last, context, client: last)))
 
 

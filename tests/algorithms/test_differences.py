@@ -20,7 +20,7 @@ def traced(make, model, **options):
 def test_mixed_precision_is_noticed():
     with pytest.raises(ValueError, match="computes in 16 bits"):
         traced(algorithms.fedkseed, models.mixed_precision(MODEL, "float16"))
-    with pytest.warns(UserWarning, match="computes in bfloat16"):
+    with pytest.raises(ValueError, match="computes in bfloat16"):
         traced(algorithms.perfedavg_hf, models.mixed_precision(MODEL), alpha=0.1)
 
 

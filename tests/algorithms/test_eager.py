@@ -21,7 +21,6 @@ from jfed import (
     compress,
     experiment,
     local,
-    messages,
     models,
     poisoning,
     privacy,
@@ -251,8 +250,8 @@ def test_what_it_cannot_honour_is_refused_with_a_fix(client, work, match):
         one_round(client, work)
 
 
-def test_a_client_that_cannot_straggle_gets_a_warning():
-    with pytest.warns(messages.DoubtfulTraining, match="does not read that number. Add the argument `steps`"):
+def test_a_client_that_cannot_straggle_is_refused():
+    with pytest.raises(ValueError, match="does not read that number. Add the argument `steps`"):
         trained(algorithms.eager(lambda weights: weights, WORK))
 
 

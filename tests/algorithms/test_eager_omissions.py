@@ -66,10 +66,9 @@ UNCHANGED = {
 
 
 @pytest.mark.parametrize("name", CHANGED)
-def test_a_change_of_an_attribute_that_is_made_anew_gets_one_warning(name):
-    with pytest.warns(messages.DoubtfulTraining, match=r"changes `self.parts.own`.*begins with a new one") as caught:
+def test_a_change_of_an_attribute_that_is_made_anew_is_refused(name):
+    with pytest.raises(ValueError, match=r"changes `self.parts.own`.*would be lost"):
         rounds_of(holding(*CHANGED[name]))
-    assert len(caught) == 1
 
 
 @pytest.mark.parametrize("name", UNCHANGED)

@@ -12,7 +12,7 @@ import quadratic
 from methods import as_masked_integers
 from problem import PARAMS, POPULATION, SIZES, cohort_of
 
-from jfed import aggregate, algorithms, compress, local, messages, run, sampling
+from jfed import aggregate, algorithms, compress, local, run, sampling
 from jfed.algorithms import compressed_downlink, fedadam, fedavg, federated, fedsgd
 from jfed.clients import vectorised
 from jfed.core import Population, make_cohort
@@ -303,8 +303,8 @@ def test_a_message_that_does_not_decode_to_the_shapes_of_the_model_is_named():
         trace_with_uplink(lambda update: update["b"])
 
 
-def test_a_message_that_is_broadcast_into_the_model_warns_unless_the_server_decodes_it():
+def test_a_message_that_is_broadcast_into_the_model_is_refused_unless_the_server_decodes_it():
     means = functools.partial(jax.tree.map, jnp.mean)
     trace_with_uplink(means, server=optax.stateless(lambda mean, params: jax.tree.map(jnp.full_like, params, mean)))
-    with pytest.warns(messages.DoubtfulTraining, match=r"decodes to shape \(\), and is broadcast"):
+    with pytest.raises(ValueError, match=r"decodes to shape \(\), and would be broadcast"):
         trace_with_uplink(means)

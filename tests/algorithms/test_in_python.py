@@ -292,15 +292,14 @@ def test_a_slip_is_named(round, options, words):
 NOISY = {"uplink": privacy.local_gaussian(clip=1.0, noise=1.0)}
 
 
-@pytest.mark.parametrize(
-    ("call", "options", "words"),
-    [
-        (lambda w, server: server.train_clients(w), {"aggregator": aggregate.median()}, "round has not called"),
-    ],
-)
-def test_a_round_that_bypasses_a_protection_is_warned(call, options, words):
-    with pytest.warns(messages.ResultInDoubt, match=words):
-        one_round(lambda params, state, server: (params, call(params, server)), **options)
+def test_a_round_that_changes_the_model_without_its_aggregator_is_refused():
+    def waiting(params, state, server):
+        server.train_clients(params)
+        return params, state
+
+    one_round(waiting, aggregator=aggregate.median())
+    with pytest.raises(ValueError, match="has changed the model without calling it"):
+        one_round(lambda *given: (jax.tree.map(lambda x: x + 1, waiting(*given)[0]), ()), aggregator=aggregate.median())
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import problem
 import pytest
 from problem import PARAMS, cohort_of
 
-from jfed import local, messages
+from jfed import local
 from jfed.algorithms import apfl, ditto, fedper, fedrep, pfedme
 
 pytestmark = pytest.mark.slow  # further cases; test_papers has each method against its algorithm
@@ -76,8 +76,8 @@ def test_in_fedrep_momentum_does_not_move_the_part_that_rests():
 
 
 @pytest.mark.parametrize("make", [functools.partial(local.sgd, batch_size=4), local.full_batch])
-def test_fedrep_warns_if_its_work_has_no_epoch_for_the_shared_layers(make):
+def test_fedrep_is_refused_if_its_work_has_no_epoch_for_the_shared_layers(make):
     work = make(problem.loss, optax.sgd(0.1), epochs=2)
     jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=1, **ALL).init, PARAMS)
-    with pytest.warns(messages.DoubtfulTraining, match="never train .* Set epochs=3"):
+    with pytest.raises(ValueError, match="never train. Set epochs=3"):
         jax.eval_shape(fedrep(work, is_local=is_bias, head_epochs=2, **ALL).init, PARAMS)

@@ -13,7 +13,7 @@ from helpers.small_comparisons import MODEL, compared
 from methods import KEY
 from problem import NET, cohort_of, examples_of
 
-from jfed import algorithms, clients, local, mesh, messages, models, poisoning, privacy, report, run
+from jfed import algorithms, clients, local, mesh, models, poisoning, privacy, report, run
 
 build = functools.partial(algorithms.build, client_map=clients.lanes(1))
 sub = optax.tree.sub
@@ -187,14 +187,14 @@ def test_terms_are_curves_of_a_comparison(tmp_path):
     assert [row["train_two"] for row in rows] == [2, 2]
 
 
-def test_a_second_result_with_a_gradient_warns_and_one_without_is_a_count():
+def test_a_second_result_with_a_gradient_is_refused_and_one_without_is_a_count():
     def with_second(second):
         work = local.sgd(lambda w, batch, key: second(LOSS(w, batch, key)), optax.sgd(RATE), batch_size=4)
         return jax.eval_shape(lambda: one_round(algorithms.fedavg(work), work))
 
-    with pytest.warns(messages.DoubtfulTraining, match=r"a pair is \(total, count\).*To log a term"):
+    with pytest.raises(ValueError, match=r"a pair \(total, count\).*To log a term"):
         with_second(lambda losses: (losses, losses**2))
     with_second(lambda losses: (losses, (losses > 1).astype(float)))
     with_second(models.with_cpu_kernels(lambda losses: (losses, (losses > 1).astype(float))))
-    with pytest.warns(messages.DoubtfulTraining, match="To log a term"):
+    with pytest.raises(ValueError, match="To log a term"):
         jax.eval_shape(lambda: one_round(build(WORK, loss=lambda batch, _: (batch.loss, (batch.loss < 1) * 1.0))))

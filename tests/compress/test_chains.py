@@ -77,8 +77,8 @@ def test_a_function_that_masks_the_arrays_of_a_message_is_refused(grouped):
 
 
 @pytest.mark.parametrize("rate", [1.0, optax.constant_schedule(1.0)])
-def test_pruning_before_the_rate_warns_with_a_fix_that_works(rate):
-    with pytest.warns(messages.DoubtfulTraining, match="Put prune last"):
+def test_pruning_before_the_rate_is_refused_with_a_fix_that_works(rate):
+    with pytest.raises(ValueError, match="Put prune last"):
         jax.eval_shape(lambda: updated(optax.chain(optax.chain(compress.prune(0.5)), optax.sgd(rate)), MATRIX))
     step = jax.jit(lambda: updated(optax.chain(optax.sgd(rate), optax.scale(0.5), compress.prune(0.5)), MATRIX))()
     assert np.mean(MATRIX["w"] + step["w"] == 0) == 0.5
@@ -276,8 +276,8 @@ PARTING = {
 
 
 @pytest.mark.parametrize("cause", PARTING)
-def test_ef21_warns_if_the_server_cannot_follow_its_clients(cause):
-    with pytest.warns(messages.DoubtfulTraining, match=f"ef21.*{cause}"):
+def test_ef21_is_refused_if_the_server_cannot_follow_its_clients(cause):
+    with pytest.raises(ValueError, match=f"ef21.*{cause}"):
         algorithms.federated(WORK, num_clients=3, **EF21 | PARTING[cause]).init(jnp.zeros(4))
     algorithms.federated(WORK, num_clients=3, **EF21, aggregator=aggregate.mean()).init(jnp.zeros(4))
 

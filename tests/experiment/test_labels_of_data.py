@@ -253,9 +253,9 @@ def test_a_folder_has_the_checksums_of_renumbered_labels():
     assert parts([-1, 1, 1]) == parts(np.int32([0, 1, 1]))
 
 
-def test_a_finished_attack_whose_target_is_another_label_is_warned_of():
+def test_a_finished_attack_whose_target_is_another_label_is_refused():
     cell, _ = attacked(table([1, 2, 3]), poisoning.label_flip(target=1))
-    with pytest.warns(messages.DoubtfulComparison, match="whose label is 2"):
+    with pytest.raises(ValueError, match="class with the label 2"):
         checks.check(cell.threat, cell.first().by_name())
 
 

@@ -121,7 +121,7 @@ def test_what_counts_or_times_clients_is_put_inside_an_auction():
         availability.timed(paid, availability.exponential(1.0)),
         algorithms.compressed_downlink(paid, compress.scaled_sign(), num_clients=12),
     ):
-        with pytest.warns(UserWarning, match="Put incentives.paying around"):
+        with pytest.raises(ValueError, match="Put incentives.paying around"):
             jax.eval_shape(outer.round, outer.init(problem.PARAMS), problem.cohort_of([4, 7], work), jax.random.key(0))
 
 

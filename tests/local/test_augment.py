@@ -101,7 +101,7 @@ def test_an_augmentation_that_cannot_apply_is_refused(augment, examples, message
         local.sgd(loss, optax.sgd(0.1), batch_size=4, augment=augment).whole(shared, client(), shared.params)
 
 
-def test_an_augmentation_that_moves_pixels_beside_masks_warns():
+def test_an_augmentation_that_moves_pixels_beside_masks_is_refused():
     population = data.population({"x": np.ones((2, 8, 8, 1), np.float32), "y": np.zeros((2, 8, 8), int)}, [2])
 
     def traced(augment):
@@ -112,5 +112,5 @@ def test_an_augmentation_that_moves_pixels_beside_masks_warns():
         return doubts
 
     assert not traced(lambda key, x: x / 2 + jax.random.normal(key, (2, 8, 8, 1)))
-    with pytest.warns(messages.DoubtfulTraining, match="masks stay"):
+    with pytest.raises(ValueError, match="masks stay"):
         traced(data.augment.crop_flip())

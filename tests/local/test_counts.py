@@ -54,8 +54,9 @@ RESULTS = {
 
 def test_a_step_descends_the_mean_that_is_weighted_by_confidence():
     confidence = 1 / (1 + np.exp(-FIRST * X))
-    with pytest.warns(messages.DoubtfulTraining, match="is not differentiated.*stop_gradient"):
-        trained = after_round(weighted(lambda count: count))
+    with pytest.raises(ValueError, match="has a gradient.*stop_gradient"):
+        after_round(weighted(lambda count: count))
+    trained = after_round(weighted(jax.lax.stop_gradient))
     np.testing.assert_allclose(trained, FIRST - RATE * np.average(2 * (FIRST - X), weights=confidence), rtol=1e-5)
 
 

@@ -66,11 +66,11 @@ def test_impossible_sizes_are_refused_with_the_cure(make, message):
         make()
 
 
-def test_images_of_bytes_are_warned_of():
-    model = models.two_nn()
-    images = jnp.zeros((2, 28, 28, 1), jnp.uint8)
-    with pytest.warns(UserWarning, match="Divide by 255"):
-        jax.eval_shape(model.apply, jax.eval_shape(model.init, jax.random.key(0)), images)
+@pytest.mark.parametrize("make", [models.two_nn, models.lenet_gn])
+def test_images_of_bytes_give_the_logits_of_those_in_0_to_1(make):
+    model = make()
+    params, images = model.init(jax.random.key(0)), jax.random.bits(jax.random.key(1), (2, 28, 28, 1), jnp.uint8)
+    np.testing.assert_allclose(model.apply(params, images), model.apply(params, images / 255), atol=1e-6)
 
 
 @pytest.mark.filterwarnings("ignore:uint8 images")

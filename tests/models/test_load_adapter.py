@@ -115,5 +115,5 @@ def test_a_newer_bin_file_is_not_passed_over_in_silence(tmp_path):
     written(tmp_path, {QUERY: (16, 2, 32)})
     os.utime(tmp_path / "adapter_model.safetensors", (0, 0))
     (tmp_path / "adapter_model.bin").touch()
-    with pytest.warns(UserWarning, match="not the newer .bin file"):
+    with pytest.raises(ValueError, match="older than the .bin file"):
         models.load_adapter(tmp_path)

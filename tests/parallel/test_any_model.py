@@ -520,7 +520,7 @@ def test_the_gradient_of_a_weight_that_heads_share_is_summed_in_32_bits(pretende
     assert {(x.size == 36, x.dtype.name) for x in sums if x.ndim} == {(True, "float32"), (False, "bfloat16")}
 
 
-def test_a_mean_over_labelled_examples_warns_that_microbatches_change_it():
+def test_a_mean_over_labelled_examples_is_refused_that_microbatches_change_it():
     model, batch = models.logistic_regression(4, 2), {"x": jnp.ones((8, 4)), "y": jnp.arange(8) % 3 - 1}
 
     def total_and_count(params, batch, key):
@@ -532,6 +532,6 @@ def test_a_mean_over_labelled_examples_warns_that_microbatches_change_it():
         method = parallel.on_mesh(model, optax.sgd(1.0), mesh=one, microbatches=2, loss=loss, batch=batch)
         jax.eval_shape(lambda key: method.round(method.init(model.init(key)), batch, key), jax.random.key(0))
 
-    with pytest.warns(messages.DoubtfulTraining, match=r"2 microbatches .*\(total, count\)"):
+    with pytest.raises(ValueError, match=r"2 microbatches .*\(total, count\)"):
         trace(lambda *given: jnp.divide(*total_and_count(*given)))
     trace(total_and_count)

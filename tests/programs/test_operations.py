@@ -13,7 +13,7 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import messages, models
+from jfed import models
 from jfed._jax import axes, bodies, kernels, operations, passes, programs
 from jfed._jax.operations import Kind
 from jfed._programs import _dependence, _frozen, _head, _inventory, _tables
@@ -234,7 +234,7 @@ def test_the_multiplications_of_a_product_under_vmap_are_those_of_all_its_elemen
         assert sum(map(_inventory.multiplications_within, program.eqns)) == math.prod([5, 2, 3, 4])
 
 
-def test_a_loop_whose_steps_share_an_array_is_the_head_as_a_whole_and_a_solver_is_one_layer():
+def test_a_loop_whose_steps_share_an_array_has_no_known_head_and_a_solver_is_one_layer():
     params = {"body": np.ones((3, 3)), "last": np.ones((3, 3, 3)), "scale": np.ones((1, 3))}
 
     def head_of(apply):
@@ -243,10 +243,10 @@ def test_a_loop_whose_steps_share_an_array_is_the_head_as_a_whole_and_a_solver_i
     def stack(p, x):
         return lax.scan(lambda h, w: (h @ w, None), x @ p["body"], p["last"])[0]
 
-    with pytest.warns(messages.DoubtfulModel, match="lax.scan"):
-        assert head_of(stack) == ["last"]
-    with pytest.warns(messages.DoubtfulModel, match="lax.scan"):
-        assert head_of(lambda p, x: stack(p, x) * p["scale"]) == ["last", "scale"]
+    with pytest.raises(ValueError, match="lax.scan"):
+        head_of(stack)
+    with pytest.raises(ValueError, match="lax.scan"):
+        head_of(lambda p, x: stack(p, x) * p["scale"])
     assert head_of(lambda p, x: jnp.linalg.solve(p["last"][0], (x @ p["body"]).T).T) == ["last"]
 
 

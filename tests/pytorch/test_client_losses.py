@@ -13,7 +13,7 @@ from pytorch.nets import ROWS, Net, X, Y
 from torch import nn
 from torch.nn import functional
 
-from jfed import algorithms, clients, data, local, messages, models, run, sampling
+from jfed import algorithms, clients, data, local, models, run, sampling
 
 KEY, SIZES = jax.random.key(0), [16, 9, 12, 11]
 
@@ -167,13 +167,13 @@ def test_two_views_in_one_batch_have_the_statistics_of_the_real_rows():
 
 
 @pytest.mark.parametrize("reduced", [lambda x: x.topk(len(x) // 2).values.mean(), lambda x: x.cumsum(0)[-1]])
-def test_a_loss_that_counts_the_padding_has_a_warning(reduced):
+def test_a_loss_that_counts_the_padding_is_refused(reduced):
     def loss(model, global_model, batch, context):
         x, y = batch
         distances = (model.head(x.flatten(1)[:, :8]) - global_model.head(x.flatten(1)[:, :8])).pow(2).sum(1)
         return functional.cross_entropy(model(x), y) + reduced(distances)
 
-    with pytest.warns(messages.DoubtfulTraining, match="copies of one example, which count in this loss"):
+    with pytest.raises(ValueError, match="copies of one example, which would count in this loss"):
         stepped(Split(), loss, 5)
 
 

@@ -8,7 +8,7 @@ from pytorch.nets import X, Y
 from torch import nn
 from torch.nn import functional as F
 
-from jfed import messages, models
+from jfed import models
 
 IDENTITY = models.from_pair(lambda key: (), lambda params, x: x)
 LOGITS, MASKS = X[:8, 0, 0, :3], np.int64(X[8:16, 0] > 0) + 254 * (X[8:16, 0] > 1)
@@ -51,10 +51,10 @@ def test_classes_may_come_last_and_a_label_that_is_no_class_gives_nan():
     np.testing.assert_allclose(totals / counts, jax.jit(models.cross_entropy(IDENTITY))((), batch), rtol=1e-5)
 
 
-def test_a_loss_that_is_no_mean_over_examples_is_doubted():
-    with pytest.warns(messages.DoubtfulTraining, match="not the mean"):
+def test_a_loss_that_is_no_mean_over_examples_is_refused():
+    with pytest.raises(ValueError, match="not the mean"):
         jax.eval_shape(models.torch_loss(IDENTITY, nn.MSELoss(reduction="sum")), (), {"x": LOGITS, "y": LOGITS})
-    with pytest.warns(messages.DoubtfulTraining, match="ignored labels"):
+    with pytest.raises(ValueError, match="ignored labels"):
         models.torch_loss(IDENTITY, lambda z, y: F.cross_entropy(z, y, ignore_index=255))((), {"x": X[:8], "y": MASKS})
 
 

@@ -207,7 +207,11 @@ def test_populations_of_other_clients_are_refused():
         adapted(state, few, few, jax.random.key(0), personal=method.personal)
 
 
-def test_metrics_that_compare_examples_are_computed_with_a_warning():
-    with pytest.warns(UserWarning, match="examples of a batch influence each other"):
-        found = run.evaluate(lambda _, x: {"off": (abs(x - x.mean()), jnp.ones(4))}, (), jnp.arange(4.0), batch_size=4)
-    assert found["off"] == 1
+def test_metrics_that_compare_examples_are_computed_only_for_one_batch():
+    def metrics(_, x):
+        return {"off": (abs(x - x.mean()), jnp.ones(len(x)))}
+
+    assert run.evaluate(metrics, (), jnp.arange(4.0), batch_size=4)["off"] == 1
+    for batch_size in (2, 5):
+        with pytest.raises(ValueError, match="examples of a batch influence each other"):
+            run.evaluate(metrics, (), jnp.arange(4.0), batch_size=batch_size)

@@ -209,7 +209,7 @@ def uplink_of(
             return uplink.init(message)
         state = uplink.init(message.values)
         if compressed is None:
-            OwnNoise.warn_in(state, where, *SENDS_MORE)
+            OwnNoise.refuse_in(state, where, *SENDS_MORE)
         return state
 
     def update_fn(message: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:

@@ -169,7 +169,7 @@ class Client:
         where = self._setting.where
         link = link_of(where, "uplink", "none" if compressor is None else compressor)
         state = link.init(value)
-        OwnNoise.warn_in(state, where, *SENDS_MORE)
+        OwnNoise.refuse_in(state, where, *SENDS_MORE)
         if jax.tree.leaves(state):
             raise ValueError(
                 f"{where}(uplink=...): this compressor has a state, as error feedback does, but {where} needs a "

@@ -346,11 +346,11 @@ class Clients:
             return None
         if task.compressed and slot.id in self._compressed and not self._allowance.is_private:
             why = "a client sends several messages in a round"
-            OwnNoise.warn_in(
+            OwnNoise.refuse_in(
                 asked.program.first_uplink,
                 self._method.where,
                 why,
-                "When you compute epsilon, count each message as one round",
+                "Send one message a round, or give compare the budget privacy=local:8, which counts the exchanges",
             )
         self._compressed |= {slot.id} if task.compressed else set()
         self.reported.add(slot.id)

@@ -99,7 +99,7 @@ class Program:
         self.reveals_examples = limits is not None and self._reveals_examples(shared, client, limits.noise)
         if not task.compressed and options.get("uplink") is not None and limits is None:
             state = jax.eval_shape(options["uplink"].init, jnp.zeros(2))
-            OwnNoise.warn_in(state, task.at_client.where, "some messages bypass the uplink", "give compressed=True")
+            OwnNoise.refuse_in(state, task.at_client.where, "some messages bypass the uplink", "give compressed=True")
         self.run = _cores.jit_round(functools.partial(_run, self._side, self._client_map))
 
     def _reveals_examples(self, shared: Shared, client: Cohort, noise: str | None) -> bool:

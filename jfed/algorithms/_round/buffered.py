@@ -21,7 +21,7 @@ from jfed.algorithms._round.encoded import Encoded
 from jfed.algorithms._round.stacked import Stacked, in_dtypes, like_model, one_message
 from jfed.core import Cohort, Shared, Summation, Tree
 
-_COUNTS = "saturated", "beyond_grid"
+_COUNTS = "saturated", "beyond_grid", "widened"
 
 
 class Returns(NamedTuple):

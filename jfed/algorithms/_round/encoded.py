@@ -72,7 +72,7 @@ class Encoded(Combination):
         return self.summed_as.init(tree.zeros(shapes))
 
     def prepare(self, side: ClientSide, state: Tree, shared: Shared, clients: Cohort) -> dict:
-        """Gives each client its row of the summation, and warns if the noise does not cover how clients were drawn."""
+        """Gives each client its row of the summation, and refuses noise that does not cover how clients were drawn."""
         drawn = clients.drawn
         if not self.protection.public_participation or drawn.by_examples or drawn.by_sampler or not drawn.why:
             drawn.check(self.summed_as, side.work)

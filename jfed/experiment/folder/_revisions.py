@@ -13,6 +13,7 @@ import jax
 from jfed import declare
 from jfed._distributed import _processes
 from jfed._training import _declaration
+from jfed.algorithms.partial import _beside_statistics, is_normalisation
 from jfed.experiment import _by_name, _strategies
 from jfed.experiment._attacks.factories import flips_from_one
 from jfed.experiment._attacks.threat_model import is_none
@@ -20,6 +21,8 @@ from jfed.experiment._described import described
 from jfed.experiment._dp_fedavg import dp_fedavg
 from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, traffic_of_test
+from jfed.models.inputs import scales_bytes
+from jfed.models.pytorch import origin_of
 from jfed.privacy.budgets import default_delta
 from jfed.statistics import is_running
 
@@ -107,6 +110,22 @@ def _has_smaller_delta(cell: Cell, used: Set[str]) -> bool:
     clients = cell.workload.clients.number
     has_default = _by_name.rests_on(cell.declared, dp_fedavg) and cell.first().values.get("delta") is None
     return has_default and default_delta(clients) != clients**-1.1
+
+
+def _has_unnamed_norms(cell: Cell, used: Set[str]) -> bool:
+    norms = _beside_statistics(jax.eval_shape(cell.model.init, jax.random.key(0)))
+    return "is_local" not in cell.given and origin_of(cell.model) is None and not all(map(is_normalisation, norms))
+
+
+def _gets_bytes(cell: Cell, used: Set[str]) -> bool:
+    blueprint = cell.workload.blueprint
+    if blueprint.inputs or blueprint.of_images or blueprint.of_corpus or not scales_bytes(cell.model):
+        return False
+    params = jax.eval_shape(cell.model.init, jax.random.key(0))
+    if not isinstance(params, dict) or not params.keys() & {"dense_0", "mlp"}:  # those of `models.images`
+        return False
+    x = cell.workload.clients.first_examples().get("x")
+    return getattr(x, "ndim", 0) > 2 and x.dtype == "uint8"
 
 
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
@@ -202,13 +221,17 @@ REVISIONS = (
         20,
         "fits scaling, missing values and categories without the test examples",
         lambda cell, _: cell.clients.are_fitted,
+        is_shared=True,
     ),
     Revision(
         _OF_ALL,
         21,
         "pools AUC, F1 and such metrics over the periods of online learning",
         lambda cell, _: cell.clients.are_streams and bool(cell.scored.metrics),
+        is_shared=True,
     ),
+    Revision("algorithms.fedbn", 2, "keeps scale and bias of every BatchNorm at the clients", _has_unnamed_norms),
+    Revision(_OF_ALL, 30, "scales images of bytes to [0, 1] for its small models", _gets_bytes, True),
 )
 
 

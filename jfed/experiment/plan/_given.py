@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, sampling
+from jfed import _validate, messages, sampling
 from jfed._storage import _files
 from jfed.core import ClientWork, Sampler
 from jfed.experiment import _by_name
@@ -74,7 +74,7 @@ def _table_of_cohorts(cohorts: Any) -> np.ndarray:
 
 
 def check(cell: "Cell") -> None:
-    """Refuses cohorts and batches that do not fit the clients and the rounds, and clients without a batch."""
+    """Refuses cohorts and batches that do not fit the clients and the rounds, and finds clients without a batch."""
     has_cohorts = cell.has_given_cohorts
     if has_cohorts:
         _check_cohorts(cell.values["cohorts"], cell.rounds, cell.clients.number)
@@ -84,9 +84,11 @@ def check(cell: "Cell") -> None:
     work = cell.first().protected_arguments()["work"]
     steps = np.where(sizes > 0, work.steps(jnp.asarray(sizes)), 0)
     if idle := int(np.sum((sizes > 0) & (steps == 0))):
-        raise ValueError(
+        messages.warn(
+            messages.Diverged,
             f"compare(drop_last=True): {idle} of {len(sizes)} clients have less than a batch of examples, so they "
-            "would never train. Use a smaller batch_size, or leave drop_last out."
+            "never train",
+            "Use a smaller batch_size, or leave drop_last out",
         )
     if "batches" not in cell.recipe:
         return

@@ -53,7 +53,6 @@ class Traced:
     parts: Made | None = dataclasses.field(default=None, compare=False)  # those that were traced, if they can train
     protections: Mapping[str, str] = dataclasses.field(default_factory=dict)  # their facts for the caption
     untraced: tuple = dataclasses.field(default=(), compare=False)  # what it has made that may run on the host
-    voided: str = ""  # as in `Cell`
     evaluated: tuple[str, ...] = dataclasses.field(default=(), compare=False)  # the names of its metrics
     model: str = ""  # as in `Fingerprint`
     eager: str = ""  # what of it runs in plain Python, in words for a table of times
@@ -87,13 +86,12 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             first.with_values({name: value}).made()
     digests, suffix, has_float_arguments = list[object](), "", True
     untraced: tuple = ()
-    voided, has_shards = cell.voided, False
+    has_shards = False
     for values in cell.programs({**cell.tune, **cell.grid}):
         one = first.with_values(values)
         _check_augment(one, population)
         _own_compressors.check(one)
-        voided = protections.check_program(one, population) or voided
-        one = dataclasses.replace(one, voided=voided)
+        protections.check_program(one, population)
         parts = one.made()
         declaration = _declaration.of(parts.algorithm)
         cohort = one.by_name().get("cohort") if "cohort" in one.reads else None
@@ -151,7 +149,6 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
         has_float_arguments=has_float_arguments,
         protections=facts.facts(one, parts, state),
         untraced=untraced,
-        voided=voided,
         evaluated=tuple(means),
         model=model,
         eager=("the server and the clients" if declaration.is_eager else "the server") * declaration.in_python,

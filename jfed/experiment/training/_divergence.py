@@ -35,9 +35,9 @@ class Divergence:
         self._may_diverge = may_diverge
         self._before: list[tuple[int, Tree]] = []  # two rows back, since clients show a server's NaN a round later
         self._first = ""  # the sentence on the first NaN
-        self._rounds = 0  # that it has seen
+        self._rounds = self._done = 0  # those that it has seen, and those of the run so far
         self._in_a_row = collections.Counter[int]()  # by client, its latest rounds that all had a dropped update
-        self._has_diverged = self._has_saturated = self._has_decrypted = False
+        self._has_diverged = self._has_saturated = self._has_decrypted = self._was_widened = False
 
     def keep(self, done: int, state: Tree, params: Tree, *, donated: bool) -> None:
         """Notes a state from which rounds may be repeated, if that is cheap; `params` have the model's shapes."""
@@ -80,14 +80,18 @@ class Divergence:
         """Checks what only the whole run shows, once it is saved."""
         if not self._rounds or self._has_diverged:
             return
-        if not self._has_decrypted:
+        if self._was_widened:
             self._fail(
-                "the secure sum has discarded all rounds since this run started or resumed, because too few updates "
-                "arrived in each",
+                "the secure sum has clipped the update of the last round, which lay beyond its range",
+                "Train more rounds, or give summed_as=privacy.secure_aggregation(largest=1000.0)",
+            )
+        if not self._has_decrypted and self._rounds == self._done:  # after a resume, that may be chance
+            self._fail(
+                "the secure sum has discarded all rounds, because too few updates arrived in each",
                 "Sample more clients in each round, give a later deadline, or lower the number of updates that the "
                 "secure sum requires",
             )
-        if (most := max(self._in_a_row.values(), default=0)) >= min(_IN_A_ROW, self._rounds):
+        if (most := max(self._in_a_row.values(), default=0)) >= min(_IN_A_ROW, self._done):
             self._fail(
                 f"a client does not count, since an update was dropped for NaN or infinity in each of its last {most} "
                 f"rounds ({self._first})",
@@ -102,7 +106,7 @@ class Divergence:
     def _count_dropped(self, moment: Moment) -> None:
         """A round counts its dropped clients and does not name them, so it counts for all who took part."""
         dropped = np.ravel(moment.metrics.get("dropped", 0))
-        self._rounds += len(dropped)
+        self._rounds, self._done = self._rounds + len(dropped), moment.round
         if not (dropped.any() or self._in_a_row):
             return
         took_part = [{0}] * len(dropped)
@@ -117,14 +121,14 @@ class Divergence:
 
     def _see_sums(self, moment: Moment, row: dict) -> None:
         self._has_decrypted |= not row.get("too_few") or bool(row.get("reports"))
-        # A grid adapts by itself, and its first range is a guess.
+        self._was_widened = bool(np.ravel(moment.metrics.get("widened", 0))[-1])
+        # What lies beyond a range that adapts is clipped only once.
         if row.get("saturated", 0) > row.get("beyond_grid", 0) and not self._has_saturated:
             self._has_saturated = True
             self._fail(
-                f"by round {moment.round}, the secure sum has clipped numbers that lay beyond its range, which "
-                "distorts the updates",
-                "Standardise the inputs, lower the learning rate, or widen the range, as in "
-                "summed_as=privacy.secure_aggregation(fewest=N, largest=100.0) in place of secure_sum=N",
+                f"by round {moment.round}, the secure sum has clipped numbers beyond its range, which distorts the "
+                "updates",
+                "Give it a larger `largest`, or use privacy.secure_aggregation(), whose range adapts",
             )
 
     def _has_finite_model(self, state: Tree) -> bool:

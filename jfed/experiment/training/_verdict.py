@@ -10,6 +10,13 @@ from jfed.report import _caveats, _doubts
 from jfed.report._numbers import diverged
 
 
+def check_planned(doubts: Sequence[messages.Doubt], *, may_diverge: bool) -> None:
+    """Refuses a comparison whose plan shows that some clients will never count."""
+    for doubt in () if may_diverge else doubts:
+        if doubt.category == messages.Diverged.__name__:
+            raise ValueError(f"{doubt.text} To go on without these clients, give may_diverge=True.")
+
+
 def check_options(cell: Cell, events: Sequence[_effects.Event]) -> None:
     """Refuses a cell on which an option that the user gave has not acted, by all its events."""
     for event in _effects.missed(events):
