@@ -1,7 +1,7 @@
 """What a class, a missing label, a gap and an id are: every function that takes some asks here.
 
 `jfed.models.cross_entropy` has the table of labels. A label that is no class raises an error if labels have values, and
-gives NaN inside a compiled program, which cannot raise one; a run or an evaluation warns of it when it compiles.
+gives NaN inside a compiled program, which cannot raise one; a run or an evaluation refuses it when it compiles.
 
 Notation: E examples, K classes.
 """
@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import messages, tree
+from jfed import tree
 from jfed._programs import _nan
 from jfed._validate import BATCH, EXAMPLES, is_concrete, takes
 
@@ -57,8 +57,8 @@ def read(where: str, y: Any, num_classes: int) -> tuple[Any, Any, Any]:
     missing = (whole == NO_LABEL) | (whole == PADDING)
     wrong = ~missing & ((whole < 0) | (whole >= num_classes))
     refuse(f"{where}(y)", y, wrong, num_classes)
-    _warn_of_signs(where, y, num_classes)
-    _warn_before_compiling(where, y, num_classes)
+    _refuse_signs(where, y, num_classes)
+    _refuse_before_compiling(where, y, num_classes)
     return whole, missing, wrong
 
 
@@ -79,8 +79,8 @@ def check_classes(where: str, logits: jax.Array, y: jax.Array) -> None:
     )
 
 
-def warn_of_negative_tokens(tokens: Any) -> None:
-    """Warns if logits are asked for, or trained, at a token of -1, which an embedding reads as its last token."""
+def refuse_negative_tokens(tokens: Any) -> None:
+    """Refuses logits that are asked for, or trained, at a token of -1, which an embedding reads as its last token."""
     examples = EXAMPLES.get()
     if is_concrete(tokens):
         x, y = tokens, np.zeros(np.shape(tokens))
@@ -91,11 +91,9 @@ def warn_of_negative_tokens(tokens: Any) -> None:
     is_here = is_concrete((x, y)) and all(getattr(one, "is_fully_addressable", True) for one in (x, y))
     are_tokens = is_here and getattr(x, "dtype", None) == tokens.dtype and x.shape == getattr(y, "shape", None)
     if are_tokens and np.any((np.asarray(x) < 0) & (np.asarray(y) >= 0)):
-        messages.warn(
-            messages.DoubtfulData,
-            "The inputs contain a token of -1 or below at a labelled position. The model reads it as another token, "
-            "counted from the end of the vocabulary, which changes all later logits",
-            "Give unknown characters their own token id, and pad inputs with 0 and labels with -1",
+        raise ValueError(
+            "The inputs contain a token of -1 or below at a labelled position, which the model would read as "
+            "another token. Give unknown characters their own token id, and pad inputs with 0 and labels with -1."
         )
 
 
@@ -104,32 +102,29 @@ def _are_signs(y: np.ndarray, num_classes: int) -> bool:
     return num_classes == 2 and y.ndim < 2 and bool(np.any(y == PADDING) and np.any(y == 1) and not np.any(y == 0))
 
 
-def _warn_of_signs(where: str, y: Any, num_classes: int) -> None:
+def _refuse_signs(where: str, y: Any, num_classes: int) -> None:
     if is_concrete(y) and getattr(y, "is_fully_addressable", True) and _are_signs(np.asarray(y), num_classes):
-        messages.warn(
-            messages.DoubtfulData,
-            f"{where}(y): the labels are -1 and 1, but jfed treats examples with the label -1 as unlabelled",
-            "If -1 is a class, renumber the classes from 0 with np.unique(y, return_inverse=True)[1]",
+        raise ValueError(
+            f"{where}(y): the labels are -1 and 1, so -1 may be a class or mean no label. Number the classes from "
+            f"0 with np.unique(y, return_inverse=True)[1], or mark a missing label with {NO_LABEL}."
         )
 
 
-def _warn_before_compiling(where: str, y: Any, num_classes: int) -> None:
-    """Warns if traced labels `y` are a batch of examples that have values, and one of their labels is no class."""
+def _refuse_before_compiling(where: str, y: Any, num_classes: int) -> None:
+    """Refuses traced labels `y` that are a batch of examples with values, if one of their labels is no class."""
     batch, examples = BATCH.get(), EXAMPLES.get()
     if not (isinstance(batch, Mapping) and batch.get("y") is y and isinstance(examples, Mapping)):
         return  # labels that a loss has changed may all be classes
-    EXAMPLES.set(None)  # a loss is traced several times
     labels = examples.get("y")
     if not hasattr(labels, "dtype") or not is_concrete(labels) or not getattr(labels, "is_fully_addressable", True):
         return
-    _warn_of_signs(where, labels, num_classes)
+    _refuse_signs(where, labels, num_classes)
     if (largest := np.asarray(labels).max(initial=0)) >= num_classes:
-        messages.warn(
-            messages.DoubtfulData,
+        raise ValueError(
             f"{where}(model of {num_classes} outputs): labels go up to {largest}, which is beyond the model's "
-            "outputs, so clients with such labels get a NaN loss and are dropped",
-            f"Give the model {int(largest) + 1} outputs, or count classes from 0",
+            f"outputs. Give the model {int(largest) + 1} outputs, or count classes from 0."
         )
+    EXAMPLES.set(None)  # a loss is traced several times
 
 
 def two(where: str, y: Any) -> tuple[jax.Array, Any]:

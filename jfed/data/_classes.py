@@ -90,15 +90,13 @@ def signed(labels: Collection[str]) -> list[str]:
     return in_order(own) if len(values) > 1 and values == {-value for value in values} else []
 
 
-def warn_of_minus_one(where: Any, parts: Iterable[Collection[str]]) -> None:
-    """Warns if the labels of some parts, whose -1 counts as none, may be three classes and no part lacks -1."""
+def refuse_minus_one(where: Any, parts: Iterable[Collection[str]]) -> None:
+    """Refuses the labels of some parts if they may be three classes, or two and none, and no part lacks -1."""
     of_parts = [*map(without_none, parts)]
     if _SIGNS | _BITS in of_parts and _BITS not in of_parts and set[str]().union(*of_parts) == _SIGNS | _BITS:
-        messages.warn(
-            messages.DoubtfulData,
-            f"{where}: the labels are -1, 0 and 1, and -1 counts as no label, so examples with -1 are treated as "
-            "unlabelled",
-            "If -1 is a class, add 1 to all labels. If it marks unlabelled examples, write -100 instead",
+        raise ValueError(
+            f"{where}: the labels are -1, 0 and 1, so -1 may be a class or mean no label. If it is a class, add 1 "
+            "to all labels; if it marks unlabelled examples, write -100 instead."
         )
 
 
@@ -170,7 +168,7 @@ def joined(
 
 
 def report_new(where: Any, new: Set[str], shared: Set[str], classes: Collection[str]) -> None:
-    """Names the labels that only a test set has, in a warning if they may be other names of the classes that it lacks.
+    """Names the labels that only a test set has, and refuses them if they may be other names of classes it lacks.
 
     Args:
       where: the test set.
@@ -185,20 +183,17 @@ def report_new(where: Any, new: Set[str], shared: Set[str], classes: Collection[
     are_rare_tokens = len(new) > MOST and all(map(WHOLE.fullmatch, new))
     if absent and ((len(new) >= len(absent) and not are_rare_tokens) or not shared or new == {"0"}):
         found += f", and no example here has {_validate.shown(in_order(absent))}"
-        messages.warn(
-            messages.DoubtfulData,
-            found,
-            "If these labels mean the same classes, write them the same way in both data sets",
+        raise ValueError(
+            f"{found}. Write the same classes the same way in both data sets, or remove the examples of new classes."
         )
-    else:
-        messages.note(f"{found}, so the model cannot learn to predict them.")
+    messages.note(f"{found}, so the model cannot learn to predict them.")
 
 
 def named(where: str, groups: Sequence[Sequence[Any]], classes: Sequence[str]) -> list[list[Any]]:
     """Finds the classes that an option names: by their numbers if all its values can be these, else by labels.
 
     A word is a label, and so are the numbers beside it. "label:2" is always a label, as in `--tasks label:1,2 3,4`. A
-    bare number that has two readings gets a warning.
+    bare number that has two readings is refused.
 
     Args:
       where: the option, for messages.
@@ -219,7 +214,7 @@ def named(where: str, groups: Sequence[Sequence[Any]], classes: Sequence[str]) -
     by_label = [] if unknown else [[number[_label(one)] for one in group] for group in groups]
     if all(_validate.is_whole(one) and one < len(classes) for one in given):
         if by_label and [*map(set, by_label)] != [*map(set, groups)]:
-            _warn_of_readings(where, next(one for one in given if number[_label(one)] != one), classes)
+            raise _two_readings(where, next(one for one in given if number[_label(one)] != one), classes)
         return [*map(list, groups)]
     if unknown:
         raise ValueError(
@@ -233,13 +228,11 @@ def _label(value: Any) -> str:
     return str(value).removeprefix(AS_LABEL)
 
 
-def _warn_of_readings(where: str, value: int, classes: Sequence[str]) -> None:
-    messages.warn(
-        messages.DoubtfulComparison,
-        f"{where}: {value} is read as a class index, which selects the class with the label {classes[value]}, but "
-        f"{value} is also the label of another class",
-        f"Write {AS_LABEL}{classes[value]} to keep this class or {AS_LABEL}{value} to select the other, and give any "
-        "further classes by their labels too",
+def _two_readings(where: str, value: int, classes: Sequence[str]) -> ValueError:
+    return ValueError(
+        f"{where}: {value} may be the index of the class with the label {classes[value]}, or the label of "
+        f"another class. Write {AS_LABEL}{classes[value]} for the first or {AS_LABEL}{value} for the second, "
+        "and give any further classes by their labels too."
     )
 
 

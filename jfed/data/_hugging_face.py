@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, _torch, messages
+from jfed import _machine, _torch
 from jfed._storage import _files
 from jfed.data._tables import _libraries
 from jfed.data.download import with_progress
@@ -152,12 +152,10 @@ def transformed(dataset: Any, columns: Sequence[str] | None = None) -> dict[str,
         first, again = (_batch(dataset, 0, _REREAD, columns) for _ in range(2))
     pairs = (pair for name in first for pair in zip(first[name], again[name], strict=True))
     if any(np.asarray(a).tobytes() != np.asarray(b).tobytes() for a, b in pairs):
-        messages.warn(
-            messages.DoubtfulData,
-            "from_hugging_face: the data set's transform is random but is applied only once, so each row keeps its "
-            "first draw in all epochs",
-            "Remove the random steps from the transform, and pass `augment` to local.sgd or compare, such as "
-            "data.augment.crop_flip()",
+        raise ValueError(
+            "from_hugging_face: the data set's transform is random, but would be applied only once for all "
+            "epochs. Remove its random steps and pass `augment` to local.sgd or compare, such as "
+            "data.augment.crop_flip(), or fix one draw with Dataset.map."
         )
     return rows
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate, messages, tree
+from jfed import _origins, _validate, tree
 from jfed.data import _looks
 
 Augment = Callable[[jax.Array, jax.Array], jax.Array]
@@ -239,10 +239,9 @@ def _sides(where: str, x: jax.Array) -> tuple[int, int, int]:
             "height, width, channels]. Reshape x into images, or leave out the augmentation."
         )
     if x.ndim == 4 and x.shape[1] in (1, 3) and x.shape[2] == x.shape[3] > 4:
-        messages.warn(
-            messages.DoubtfulData,
-            f"{where}: images of shape {x.shape[1:]} seem to have their channels first, but this augmentation expects "
-            "channels last",
-            "Transpose the images, or give channels_last=True to data.from_torch and models.from_torch",
+        raise ValueError(
+            f"{where}: images of shape {x.shape[1:]} seem to have their channels first, but this augmentation "
+            "expects channels last. Transpose the images, or give channels_last=True to data.from_torch and "
+            "models.from_torch."
         )
     return x.shape[0], x.shape[1], x.shape[2]

@@ -18,7 +18,7 @@ from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import _hugging_face, pfllib
 from jfed.data._images import _label_tables, _masks, _parquet, _pixels, _sources
-from jfed.data._images._listing import Example, Listing, Part, Parts
+from jfed.data._images._listing import Ambiguity, Example, Listing, Part, Parts
 from jfed.data.cifar import Split
 from jfed.data.population import population
 
@@ -117,11 +117,11 @@ def read_images(
     **Limits.** An image may have 175 million pixels, and all images together 256 GiB. Both are checked before memory is
     allocated for pixels. For PFLlib the limit is 4 GiB a file. A long read reports its progress on stderr.
 
-    **Parts.** Names such as `TestSet` and `training_data` are parts; a client such as `holdout` gets a warning. Without
+    **Parts.** Names such as `TestSet` and `training_data` are parts; a client such as `holdout` is refused. Without
     a test part, a comparison holds out a fifth of each class, or of all images if they have masks or several labels.
-    Two spellings, such as cat and Cat, stay two classes or clients, with a warning.
+    Two spellings of a class, such as cat and Cat, are refused; those of a client stay two, with a warning.
 
-    **Tables.** A table that contradicts class folders gets a warning. File names may come with or without folders and
+    **Tables.** A table that contradicts class folders needs `labels`. File names may come with or without folders and
     endings, and their column is the one that names most images. If two fit and give the rows different images, jfed
     asks for `image`, unless only the better one is named like "image_id" or "file", or the other names fewer images and
     repeats values, as ages do, or counts the rows from 0. The labels are a column such as "label" or "class", the only
@@ -133,10 +133,10 @@ def read_images(
     **Masks.** Names such as labels, annotations, gt and a_seg.png are recognised. With `masks=False` such folders are
     classes. A JPEG mask must be black and white. If interpolation, anti-aliasing or an earlier JPEG has added at least
     8 values, and 2 for each class, their pixels get a class that lies around them, and a warning lists the classes.
-    Fewer such values may be thin classes, so they stay, with a warning; `mask_values` ends both warnings. A value that
+    Fewer such values may be thin classes, so they need `mask_values`, which also ends that warning. A value that
     covers a large flat area always stays a class, but a class of thin lines alone may be lost. Most smoothed masks
-    whose classes are 0, 1, 2, ... get a warning or are refused. For square, mirrored and upside-down photos, a mask
-    that no other mask decides counts as upright, with a warning. A mask that lies on its side without an EXIF
+    whose classes are 0, 1, 2, ... are refused. For square, mirrored and upside-down photos, a mask
+    that no other mask decides needs `drawn_on`. A mask that lies on its side without an EXIF
     orientation is refused, and one of another aspect ratio is stretched, with a note.
 
     **Rare files.** Pillow reads only the high byte of TIFFs with separate colour planes, and of grey PNGs with an alpha
@@ -171,7 +171,7 @@ def read_images(
       mask_values: the values or colours of the classes in masks, such as [0, 255]; pixels that smoothing has given
         another value get one of these. "all" makes each value a class. By default smoothing is found, with a warning.
       drawn_on: whether masks were drawn on the "upright" images or on the "stored" pixels, for images with an EXIF
-        orientation. The shapes decide where they can; by default the other masks follow these, or else are upright.
+        orientation. The shapes decide where they can; by default the other masks follow these.
 
     Returns:
       `Images(train, test, classes, clients)`, which also has the attributes `parts` and `validation`.
@@ -228,6 +228,8 @@ def read_images(
     if not _has_masks(listing):
         fix = "name the folder of masks with masks= if the images are files in folders"
         _sources.refuse(path, "images without masks", fix, **for_masks)
+    if ambiguities := [note for note in listing.notes if isinstance(note, Ambiguity)]:
+        raise ValueError(f"{path}: {ambiguities[0]}.")
     for note in listing.notes:
         messages.warn(messages.DoubtfulData, f"{path}: {note}")
     return _decoded(listing, side, channels, bits, of_masks)

@@ -49,7 +49,7 @@ def from_torch(dataset: Any, *, channels_last: bool = False, item: Callable | No
     parts = dataset if _are_clients(dataset) else [dataset]
     for part in parts:
         _check(part)
-    warn_of_classes("from_torch", parts)
+    check_classes("from_torch", parts)
 
     def row_of(one: Any) -> Tree:
         return _row(one if item is None else item(one), channels_last)
@@ -79,7 +79,7 @@ def from_torch(dataset: Any, *, channels_last: bool = False, item: Callable | No
             sizes[client] += 1
         has_drawn = before != (torch.get_rng_state().tolist(), _torch.host_generators())
         if has_drawn or _changes(parts[0], rows, row_of):
-            _warn_of_frozen_draws(parts)
+            raise _frozen_draws(parts)
     if not all(sizes):
         raise ValueError(f"from_torch: data set {sizes.index(0)} has no items. Give only data sets that are not empty.")
     examples = jax.tree.map(lambda *leaves: np.stack(leaves), *rows)
@@ -92,8 +92,8 @@ def is_dataset(value: Any) -> bool:
     return _torch.is_a(first, "utils.data.Dataset") or _torch.is_a(first, "utils.data.DataLoader")
 
 
-def warn_of_classes(where: str, datasets: Sequence[Any]) -> None:
-    """Warns if data sets give one class different numbers, as two `ImageFolder`s do if one lacks a folder."""
+def check_classes(where: str, datasets: Sequence[Any]) -> None:
+    """Refuses data sets that give one class different numbers, as two `ImageFolder`s do if one lacks a folder."""
     seen: dict[Any, Any] = {}
     for dataset in datasets:
         while _torch.is_a(dataset, "utils.data.Subset"):
@@ -102,14 +102,11 @@ def warn_of_classes(where: str, datasets: Sequence[Any]) -> None:
         if not isinstance(numbers, Mapping) or getattr(dataset, "target_transform", None) is not None:
             continue
         if name := next((name for name, number in numbers.items() if seen.setdefault(name, number) != number), None):
-            messages.warn(
-                messages.DoubtfulData,
+            raise ValueError(
                 f"{where}: the class {name!r} has the label {seen[name]} in one data set, and {numbers[name]} in "
-                "another",
-                "Read the parent folder of all the data sets with data.read_images, or make the labels agree with a "
-                "target_transform",
+                "another. Read the parent folder of all the data sets with data.read_images, or make the labels agree "
+                "with a target_transform."
             )
-            return
 
 
 def _are_clients(given: Any) -> bool:
@@ -207,12 +204,11 @@ def replacements(holders: Sequence[Any]) -> str:
     return ", ".join(words) or "data.augment.crop_flip(), or your own function (key, x) -> x"
 
 
-def _warn_of_frozen_draws(parts: Sequence[Any]) -> None:
-    messages.warn(
-        messages.DoubtfulData,
-        "from_torch: the data set is random but is read only once, so each item keeps its first draw in all epochs",
-        "Remove its random transforms, read it with channels_last=True, and pass `augment` to local.sgd or compare, "
-        f"such as {replacements(parts)}",
+def _frozen_draws(parts: Sequence[Any]) -> ValueError:
+    return ValueError(
+        "from_torch: the data set is random, but would be read only once for all epochs. Remove its random "
+        "transforms, read it with channels_last=True, and pass `augment` to local.sgd or compare, such as "
+        f"{replacements(parts)}; or fix one draw with from_torch(list(dataset))."
     )
 
 

@@ -24,18 +24,15 @@ from jfed.data.population import owner
 
 
 def noise(key: jax.Array, population: Population, *, sigma: float, leaf: str = "x") -> Population:
-    """Adds Gaussian noise whose variance grows linearly with the client's number.
+    """Adds Gaussian noise whose standard deviation grows linearly with the client's number, as NIID-Bench's code does.
 
-    The i-th of N clients, counted from 1, gets noise of VARIANCE sigma * i / N, so that sigma is the
-    variance of the last client and every client has some noise. NIID-Bench (Li et al. 2022) calls its parameter
-    the maximum variance too, but its code adds far less noise: a STANDARD DEVIATION of sigma * (i - 1) / (N - 1), drawn
-    anew whenever an example is read. `changes.noise(0, sigma)` has those deviations. Values are not clipped to a range
-    of pixels. Rows without an owner are unchanged.
+    Client i of N, counted from 0, gets the standard deviation sigma * i / (N - 1). The noise is drawn once, and values
+    are not clipped to a range of pixels. Rows without an owner are unchanged.
 
     >>> clean = Population({"x": jnp.zeros((6000, 2))}, jnp.array([0, 3000]), jnp.array([3000, 3000]))
     >>> noisy = noise(jax.random.key(0), clean, sigma=1.0).examples["x"]
     >>> print(round(float(noisy[:3000].var()), 1), round(float(noisy[3000:].var()), 1))
-    0.5 1.0
+    0.0 1.0
     """
     numpy_generator("noise", key)  # called only for its check of the key
     _validate.at_least_zero("noise", "sigma", sigma, "0.1 is usual for inputs in [0, 1]")
@@ -45,8 +42,8 @@ def noise(key: jax.Array, population: Population, *, sigma: float, leaf: str = "
             f"noise(leaf={leaf!r}): an array of {x.dtype} cannot hold noise; scale it to floats first, as in x / 255 "
             "for images."
         )
-    number = owner(population) + 1  # 0 for a row without an owner, so that it gets no noise
-    scale = np.sqrt(float(sigma) * number / population.size.shape[0])
+    number = np.maximum(owner(population), 0)  # so that a row without an owner gets no noise
+    scale = float(sigma) * number / max(population.size.shape[0] - 1, 1)
     scale = jnp.asarray(scale.reshape((-1,) + (1,) * (x.ndim - 1)), x.dtype)
     return _replace(population, leaf, x + scale * jax.random.normal(key, x.shape, x.dtype))
 

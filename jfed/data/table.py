@@ -24,6 +24,7 @@ a class or a client."""
 
 _NOT_GIVEN = (*MISSING,)  # the default of `missing`: equal words, but another object than a caller can give
 _BLOCK = 4096  # rows
+_ROUNDING = 0.01  # of a column's standard deviation, by which float32 may change a value
 _DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d){0,3}")  # 20240501, also with a time
 
 
@@ -86,25 +87,25 @@ def read_table(
 
     The encoding, the separator, the decimal comma and titles above the header are detected. If most cells of a column
     are numbers, any other word in it is an error, unless `words` names the column. Rows are left out only if all their
-    cells are empty.
+    cells are empty. Numbers may have separators between thousands. Words of three or more letters that differ only in
+    case are one word.
 
     `read_table("test.csv", like=train)` reads a second table into the columns and classes of the first. A column that
-    it lacks counts as missing, with a warning. New words count as missing too; they get a note, as do missing values in
-    a column that had none. Without labels there is no "y". Its labels may be spelled otherwise, as in "Yes" for "yes"
-    or 1.0 for True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like`
-    takes too.
+    it lacks is an error. New words count as missing; they get a note, as do missing values in a column that had none.
+    Without labels there is no "y". Its words and labels may be spelled otherwise, as in "Yes" for "yes", or the label
+    1.0 for True. `report.save(run, rules=train.rules)` keeps what this needs in a run folder, as a file that `like`
+    takes too, as it takes the `encoding.json` beside a kept model.
 
     A comparison matches its test and validation sets, and the data of `start_from`, by name in the same way. Such a set
     may also be `{"x": frame, "y": series}`, where a frame with words or missing values is read as a table, and one of
-    numbers as an array. If a frame as "x", or the data of `start_from`, have the same number of columns but some other
-    names, these keep their places, with a warning. A new class is an error, but under `start_from` it takes the logit
-    of a class that the data lack. A resumed comparison keeps the numbers of its classes, and its encoding. Classes keep
+    numbers as an array. A new class is an error, but under `start_from` classes that are all new take the model's
+    logits in their order. A resumed comparison keeps the numbers of its classes, and its encoding. Classes keep
     the order of polars' `Enum` too. In a Parquet file, a `ClassLabel` column other than the label is read as numbers,
     unless `words` names it.
 
     Quotation marks enclose cells, unless a row of a TSV file shows that they are ordinary characters, as in GLUE. A
-    quoted cell that spans several lines is ambiguous if each line also looks like a whole row. It is read as one cell
-    in a CSV file and as several rows in a TSV file, with a warning until you give `quoted`. Without `sheet`, the first
+    quoted cell that spans several lines is ambiguous if each line also looks like a whole row. It is refused until you
+    give `quoted`. Without `sheet`, the first
     sheet of an Excel file is read, or the only key of a JSON file that has rows.
 
     Args:
@@ -188,30 +189,26 @@ def read_table(
         cure = "List fewer columns in leave_out=" if leave_out else "Give a table that also has columns of features"
         cure += ", or give needs_features=False (window= in compare) if the labels are a time series"
         raise ValueError(f"{cells.where}: no column is left to use as a feature, besides the label or client. {cure}.")
-    absent = {name: np.nan for name in features if name not in cells.frame}
-    if absent:
-        lacks = (
-            f"{cells.where}: it lacks the columns {shown(list(absent))} of the training table, so their values count "
-            "as missing"
-        )
-        messages.warn(
-            messages.DoubtfulData, lacks, "Name these columns as in the training table, or add them as empty columns"
+    if absent := [name for name in features if name not in cells.frame]:
+        raise ValueError(
+            f"{cells.where}: it lacks the columns {shown(absent)} of the training table. Name these columns as in the "
+            "training table, or add them as empty columns if their values are unknown."
         )
     if rules is None and (declared := _spellings.declared_classes(cells, label)):
         known[label] = declared
-    cells = cells._replace(frame=cells.frame.assign(**absent, **_spellings.named_classes(cells, label, known)))
+    cells = cells._replace(frame=cells.frame.assign(**_spellings.named_classes(cells, label, known)))
     held = [name for name in dict.fromkeys([*ends, *features]) if name in cells.frame]
     of_ends = [mark for mark in missing if mark not in _names.DASHES] if missing == list(MISSING) else missing
     gap_words = {name: of_ends if name in ends else missing for name in held}
 
     def read_column(name: str) -> _Column:
         column = _column(cells, name, known.get(name), gap_words[name], name == label, decimal)
+        if rules is None and not (name == label and _are_int32(column.value)):
+            _check_digits(cells, name, column)
         if name not in ends:
             if isinstance(column.learned, list):
                 _names.check_count(cells.where, name, column.learned)
-            if rules is None:
-                _check_dates(cells, name, column)
-            elif name not in rules.gaps and name not in absent:
+            if rules is not None and name not in rules.gaps:
                 _report_missing(cells, name, column, gap_words[name])
         return column
 
@@ -223,8 +220,9 @@ def read_table(
     if rules is None:
         gaps = [name for name in features if found[name].gap.any()]
         classes = found[label].learned
-        if isinstance(classes, list) and missing == list(MISSING):
-            _names.warn_of_marks(cells.where, label, classes, "If it marks missing labels, delete these rows")
+        if isinstance(classes, list) and missing == list(MISSING) and label not in words:
+            fix = "Delete these rows if their label is missing, or list the column in words= if it is a class"
+            _names.refuse_marks(cells.where, label, classes, fix)
         learned = {name: found[name].learned for name in features}
         rules = Rules(label, client, leaves, learned, gaps, classes if isinstance(classes, list) else [], missing)
     width = sum(len(one) if isinstance(one, list) else 1 for one in rules.columns.values())
@@ -237,13 +235,12 @@ def read_table(
     )
     names, examples = {}, {}
     for leaf, own in leaves.items():
-        made = [one for name in own for one in _features(cells, name, found[name], name in rules.gaps)]
+        made = [one for name in own for one in _features(found[name], name in rules.gaps)]
         names[leaf] = [feature for name in own for feature in feature_names(rules, name)]
         examples[leaf] = _side_by_side(made) if made else np.zeros((len(cells.frame), 0), np.float32)
     if label in found:
         y = found[label].value
-        whole = np.all(y == np.round(y)) and np.abs(y).max() < 2**31
-        examples["y"] = y.astype(np.int32) if whole else _short(cells, label, y, is_label=True)
+        examples["y"] = y.astype(np.int32 if _are_int32(y) else np.float32)
     owner, clients = (found[client].value, found[client].learned) if client in found else (None, [])
     count = {name: int(column.gap.sum()) for name, column in found.items() if column.gap.any()}
     _columns.tie(examples, names | {_columns.CLASSES: rules.classes})
@@ -333,13 +330,17 @@ def _column(
         if is_label and isinstance(known, float):  # the first table has numbers, and this one may have True and False
             spelled = [_cells.number(_classes.spelling(text), ".") for text in texts]
             numbers = [other if one is None else one for one, other in zip(numbers, spelled, strict=True)]
-        if not (plain or is_label) and any(text and one is None for text, one in zip(texts, numbers, strict=True)):
-            numbers = _cells.amounts(texts, cells.decimal, is_stated=decimal is not None) or numbers
+        is_typed = any(isinstance(cell, float) and cell % 1 for cell in found)  # beside which "1,736" is a slip
+        if not (plain or is_typed) and any(text and one is None for text, one in zip(texts, numbers, strict=True)):
+            amounts = _cells.amounts(texts, cells.decimal, is_stated=decimal is not None, has_units=not is_label)
+            numbers = amounts or numbers
         value = np.array([np.nan if one is None else one for one in numbers])[place]
         gap = np.array([not text for text in texts])[place] | np.isin(value, marks)
         wrong = ~gap & np.isnan(value)
         declared = _classes.declared(cells.frame[name], absent) if is_label and known in (None, True) else []
         if plain or declared or known is None and wrong.any() and 2 * wrong.sum() >= (~gap).sum():
+            if not (declared or isinstance(known, list)):
+                texts = _names.in_one_case(texts, np.bincount(place % len(texts), minlength=len(texts)))
             if is_label:
                 return _of_classes(cells.where, name, texts, place, declared or known)
             kinds = _kinds(cells.where, name, {*texts} - {""}, known, int((~gap).sum()))
@@ -384,8 +385,10 @@ def _kinds(
     where: Any, name: str, words: set[str], known: list[str] | bool | None, rows: int, *, is_label: bool = False
 ) -> list[str]:
     """The words of a column, in alphabetical order; refuses many amounts or dates, and two words that are one."""
-    kinds = known if isinstance(known, list) else sorted(words)
-    if message := _names.two_spellings(where, name, {*kinds, *words}):
+    if isinstance(known, list):
+        return known
+    kinds = sorted(words)
+    if message := _names.two_spellings(where, name, kinds):
         raise ValueError(f"{message}.")
     if known is None and (found := _names.no_plain_numbers(where, name, kinds)):
         cure = "save the values as plain numbers, or list the column in words= (for categories)"
@@ -411,11 +414,11 @@ def _places(where: Any, name: str, texts: list[str], kinds: list[str]) -> np.nda
     return np.array([order.get(text, -1) for text in texts])
 
 
-def _features(cells: _cells.Cells, name: str, column: _Column, flag: bool) -> Iterator[np.ndarray]:
+def _features(column: _Column, flag: bool) -> Iterator[np.ndarray]:
     """The columns that a column becomes, as `feature_names` lists them; `flag`: also one for missing values."""
     value, gap, learned = column
     if not isinstance(learned, list):
-        yield _short(cells, name, np.where(gap, learned, value) if gap.any() else value)
+        yield (np.where(gap, learned, value) if gap.any() else value).astype(np.float32)
     else:
         yield from (value == i for i in range(len(learned)))
     if flag:
@@ -460,22 +463,12 @@ def _on_cores(function: Callable[[Any], Any], parts: Iterable[Any]) -> list[Any]
         return list(threads.map(function, parts))
 
 
-def _short(cells: _cells.Cells, name: str, value: np.ndarray, *, is_label: bool = False) -> np.ndarray:
-    """Numbers as float32, with a warning if that changes digits before the point."""
-    short = value.astype(np.float32)
-    if max(short.max(), -short.min()) >= 2**23 and np.abs(short - value).max() >= 0.5:
-        cure = "Subtract the column's smallest value, or list the column in words= (for categories)"
-        cure += "" if is_label else " or leave_out="
-        messages.warn(
-            messages.DoubtfulData,
-            f"{cells.where}: {name!r} has more digits than float32 holds, so its values are rounded",
-            cure,
-        )
-    return short
+def _are_int32(value: np.ndarray) -> bool:
+    return bool(np.all(value == np.round(value)) and np.abs(value).max() < 2**31)
 
 
 def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
-    """Warns if the last row sums up the others, which an example may also do by chance."""
+    """Refuses a last row that sums up the others."""
     sums = False
     for value, gap, learned in columns:
         if not isinstance(learned, list) and not gap[-1]:
@@ -483,22 +476,25 @@ def _check_last(cells: _cells.Cells, columns: Iterable[_Column]) -> None:
             if len(above) <= 4 or value[-1] <= above.max() or not np.isclose(value[-1], above.sum()):
                 return
     if sums:
-        cure = "Delete this row if it contains totals"
-        messages.warn(
-            messages.DoubtfulData,
-            f"{cells.place(-1)}: its numbers are the sums of those above, so this last row may contain totals rather "
-            "than an example",
-            cure,
+        raise ValueError(
+            f"{cells.place(-1)}: its numbers are the sums of those above, so this last row seems to contain "
+            "totals. Delete the row, or move it up if it is an example."
         )
 
 
-def _check_dates(cells: _cells.Cells, name: str, column: _Column) -> None:
-    """Refuses dates that are written as numbers, if float32 would make one of two."""
-    if isinstance(column.learned, list) or column.learned < 2**23:
+def _check_digits(cells: _cells.Cells, name: str, column: _Column) -> None:
+    """Refuses numbers whose differences float32 would lose, and dates of which it would make one of two."""
+    if isinstance(column.learned, list) or abs(column.learned) < 2**23:
         return
     large = np.unique(column.value[~column.gap & (column.value >= 2**24)])
     if all(_DATE.fullmatch(_names.word(one)) for one in large) and len(np.unique(np.float32(large))) < len(large):
         raise ValueError(
             f"{cells.where}: {name!r} has dates like {large[0]:.0f}, which have too many digits for float32. Convert "
             "them to days since the first date, or list the column in words= (for categories) or leave_out=."
+        )
+    value = column.value[~column.gap]
+    if np.abs(value.astype(np.float32) - value).max() > _ROUNDING * value.std() > 0:
+        raise ValueError(
+            f"{cells.where}: the values of {name!r} differ only in digits that float32 does not hold. Subtract the "
+            "column's smallest value, or list the column in words= (for categories) or leave_out=."
         )

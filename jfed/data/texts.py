@@ -85,7 +85,7 @@ def read_texts(
     **Sources.** The files of a list have the same columns in any order, and are read in the order of the list. A folder
     of `save_to_disk` gives its rows and class names, and needs `jfed[tables]`; if it has several splits, name one, as
     in `folder / "train"`. In a folder of texts, hidden files, `README*` and `LICENSE*` are left out, but a top-level
-    readme.txt or license.txt is read with a warning. Links are followed, and a warning names subfolders and texts in
+    readme.txt or license.txt is refused. Links are followed, and a warning names subfolders and texts in
     other formats that are left out. JSON may have any `orient` of pandas' `to_json`; "values" needs `column_names`.
 
     **Cells.** Only the columns that are read are checked. Texts are strings, or bytes in UTF-8. Windows line ends
@@ -101,17 +101,17 @@ def read_texts(
 
     **Labels.** They may differ from the names of `classes` or `like` in letter case, and with `classes` they may be the
     numbers 0, 1, ... Classes keep their spelling, but 1 and 1.0 are one class. Spaces around labels and clients are
-    removed, and two names that differ only in letter case stay apart, with a warning. An unlabelled row gets -100, or
-    is left out in a regression. An empty label is an error unless `missing` has "". Labels such as N/A, "-", or -1
-    beside 0, 1 and 2 get a warning; they stay a class if the classes come from sorted order, and otherwise count as
-    missing.
+    removed. Labels of three or more letters that differ only in case are one class; such clients stay apart, with a
+    warning. An unlabelled row gets -100, or is left out in a regression. An empty label is an error unless `missing`
+    has "". Labels such as N/A, "-", or -1 beside 0, 1 and 2 are refused until `missing` or `classes` lists them; beside
+    the classes of `classes`, `like` or a model they count as missing, with a warning.
 
     **Decimals as classes.** The names in a folder are always classes, and so are numbers beside codes such as V45.8 or
-    1.2.3. These are classes with a warning, and scores with `classes=1`: at most 12 distinct values in at least ten
-    times as many rows; codes such as 250.1, or strings in JSON or Python, that recur ten times; section numbers, such
-    as 1.1 and 1.10 in one column; and recurring numbers beside a recurring word, which as scores need that word in
-    `missing`. Beside numbers that rarely recur, such a word is an error. Numbers with a comma, such as 1,2, are classes
-    with a warning, unless semicolons separate the cells or you give `decimal=","`.
+    1.2.3. These need `classes`, as a list or as 1 for scores: at most 12 distinct values in at least ten times as many
+    rows; codes such as 250.1, or strings in JSON or Python, that recur ten times; section numbers, such as 1.1 and 1.10
+    in one column; and recurring numbers beside a recurring word, which as scores need that word in `missing`. Beside
+    numbers that rarely recur, such a word is an error. Numbers with a comma, such as 1,2, are scores if semicolons
+    separate the cells or you give `decimal=","`, and otherwise need `classes`.
 
     Args:
       source: a `pandas.DataFrame`, a Hugging Face `Dataset` or the folder of its `save_to_disk`, a list of rows, a file
@@ -241,11 +241,10 @@ def _known(tokenizer: Tokenizer, like: Texts | None, classes: Any, missing: Any,
         are_scores = not names and np.asarray(like.examples["y"]).dtype.kind == "f"
     given, of_model = ([*map(_cells.folded, some)] for some in (names, tokenizer.classes))
     if classes is not None and given != of_model and sorted(given) == sorted(of_model):
-        messages.warn(
-            messages.DoubtfulData,
+        raise ValueError(
             f"read_texts(classes=...): the pretrained head has the order {_validate.shown(tokenizer.classes)}, and "
-            "classes= lists the same classes in a different order",
-            "Leave out classes= and use class names as labels in the data, unless you train a new head",
+            "classes= lists the same classes in a different order. List them in the head's order, and use class "
+            "names as labels in the data."
         )
     marks = [_names.word(mark) for mark in _listed(missing)]
     return _targets.Known(names, like is not None and classes is None, are_scores, tokenizer.classes, marks, decimal)
@@ -280,8 +279,8 @@ def _of_folder(
     if label:
         files = _text_folders.with_a_class(folder, files, classes)
     else:
-        _text_folders.warn_of_parts(folder, files)
-    _text_folders.warn_of_notes(folder, files, classes)
+        _text_folders.refuse_parts(folder, files)
+    _text_folders.refuse_notes(folder, files, classes)
     return _text_folders.read(folder, files, (names.texts[0], label or client or ""), form.encoding)
 
 
@@ -311,19 +310,17 @@ def _of_table(
 
 
 def _column_of_tools(cells: Cells) -> str | None:
-    """The well-known column of tools, if there is one and it can be read; the caller has not asked for it."""
+    """The well-known column of tools, if there is one; the caller has not asked for it."""
     name = next((name for name in _TOOLS if _prompts.holds_json(cells, name)), None)
     for row, cell in enumerate(cells.frame[name].tolist() if name else ()):
         try:
             if not _cells.is_blank(cell):
                 _messages.tools(cell, cells.from_arrow)
         except ValueError as error:
-            messages.warn(
-                messages.DoubtfulData,
-                f"{cells.place(row)}: no prompt gets its tools (function definitions), since the column {name!r} "
-                f"{error}",
-            )
-            return None
+            raise ValueError(
+                f"{cells.place(row)}: the column {name!r} of tools (function definitions) {error}. Correct the value, "
+                "or drop the column."
+            ) from error
     return name
 
 

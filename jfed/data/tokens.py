@@ -12,7 +12,6 @@ from jfed import _hub, _machine, _validate
 from jfed.core import Tree
 from jfed.data._texts import _answers, _pipelines
 from jfed.data._texts._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template
-from jfed.messages import DoubtfulData, DoubtfulModel, warn
 
 _ANY_ANSWER = "0"  # a digit shares no token with the punctuation before it
 
@@ -204,14 +203,6 @@ def _model_folder(where: str, folder: Path) -> Path:
             raise ValueError("the adapter names no base model")
         return _hub.folder("tokenizer", base, _hub.SMALL_FILES, adapter.get("revision"))
     except ValueError as error:
-        if _hub.has_tokenizer(folder):
-            warn(
-                DoubtfulModel,
-                f"{where}: the adapter's base model {base!r} was not found, so the tokenizer's padding token may "
-                "differ from the model's",
-                "Correct base_model_name_or_path in adapter_config.json",
-            )
-            return folder
         raise ValueError(
             f"{where}: the adapter's base model {base!r} was not found. Correct base_model_name_or_path in "
             "adapter_config.json, or load the tokenizer of the base model directly."
@@ -236,15 +227,13 @@ def _classes(config: dict[str, Any]) -> tuple[str, ...]:
 
 
 def check_embedded(tokenizer: Tokenizer, tokens: np.ndarray) -> None:
-    """Warns of tokens that were added to the tokenizer and not to the model, whose outputs are then NaN."""
+    """Refuses tokens that were added to the tokenizer and not to the model, whose outputs would be NaN."""
     largest = int(tokens.max(initial=0))
     if tokenizer.embedded and largest >= tokenizer.embedded:
-        warn(
-            DoubtfulData,
-            f"the token {tokenizer.inner.id_to_token(largest)!r} has the id {largest}, but the model has embeddings "
-            f"only for the ids 0 to {tokenizer.embedded - 1}, so results will be NaN",
-            "Remove this token from the texts and the chat template, or call resize_token_embeddings in transformers "
-            "and save the model again",
+        raise ValueError(
+            f"the token {tokenizer.inner.id_to_token(largest)!r} has the id {largest}, but the model has "
+            f"embeddings only for the ids 0 to {tokenizer.embedded - 1}. Remove this token from the texts and the "
+            "chat template, or call resize_token_embeddings in transformers and save the model again."
         )
 
 

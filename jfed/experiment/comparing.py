@@ -203,7 +203,7 @@ def compare(
     options |= {name: values[name] for name in names("call") if name in values}
     with messages.collected() as doubts:
         design, options = _planning.designed(methods, settings, shared, train, options)
-        corpora.warn_of_shards(design.sources(None))
+        corpora.refuse_shards(design.sources(None))
     options |= {"settings": settings, "seeds": seeds, "metric": metric, "last": last}
     options |= {"out": out, "resume": resume, "track": track}
     design, options = _for_sites(design, options)

@@ -230,7 +230,7 @@ def embed(layer: Tree, tokens: jax.Array) -> jax.Array:
         raise ValueError(
             f"x of dtype {tokens.dtype}: an embedding layer needs integer tokens. Convert them with x.astype(int)."
         )
-    _labels.warn_of_negative_tokens(tokens)
+    _labels.refuse_negative_tokens(tokens)
     table = jnp.asarray(layer["embedding"])
     return jnp.take(wide(table), tokens, axis=0)
 

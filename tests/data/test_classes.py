@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from PIL import Image
 
-from jfed import data, graphs, messages
+from jfed import data, graphs
 
 
 def png():
@@ -84,8 +84,8 @@ def test_letters_that_a_test_set_tells_apart_by_their_case_stay_apart(tmp_path):
     assert of_parquet(tmp_path, ["a", "b"], ["A", "a", "b"])[0] == ["A", "a", "b"]
 
 
-def test_new_labels_in_place_of_absent_ones_are_warned_of(tmp_path):
-    with pytest.warns(messages.DoubtfulData, match=r"labels \['0'\], and no example here has \['2'\]"):
+def test_new_labels_in_place_of_absent_ones_are_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"labels \['0'\], and no example here has \['2'\]"):
         of_image_tables(tmp_path, [1, 2], [0, 1])
 
 
@@ -94,8 +94,8 @@ def test_minus_one_is_a_class_on_a_scale_and_in_doubt_beside_0_and_1(tmp_path):
     for y in (of_parquet(tmp_path, scale, [1])[1], graphs.from_arrays(None, scale, [[0, 1]]).y):
         assert y.tolist() == [0, 1, 2, 3, 4]
     assert graphs.from_arrays(None, [*scale, -100], [[0, 1]]).y.tolist() == [0, 1, 2, 3, 4, -1]
-    with pytest.warns(messages.DoubtfulData, match="-1 counts as no label"):
-        assert of_parquet(tmp_path, [-1, 0, 1], [1])[1].tolist() == [-100, 0, 1]
+    with pytest.raises(ValueError, match="-1 may be a class or mean no label"):
+        of_parquet(tmp_path, [-1, 0, 1], [1])
 
 
 def test_minus_100_is_no_label_of_a_node_but_a_class_on_its_scale():

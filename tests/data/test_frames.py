@@ -93,12 +93,12 @@ def test_quotation_marks_in_a_tsv_of_glue_are_characters(sentences, above, saved
     assert data.read_table(path, label="y", leave_out="text").examples["x"][:, 0].tolist() == [*range(len(sentences))]
 
 
-def test_quotation_marks_that_may_join_rows_get_a_warning(saved):
+def test_quotation_marks_that_may_join_rows_are_refused_until_declared(saved):
     path = saved('text,y\n"a,0\nb",1\n')
-    with pytest.warns(UserWarning, match="line 2: quotation marks join 2 lines, which are read as one row"):
-        assert texts(path) == ["a,0\nb"]
-    with pytest.warns(UserWarning, match="line 152: .* read as a row each"):
-        assert texts(saved("text\ty\n" + "c\t1\n" * 150 + '"a\t0\nb"\t1\n', "a.tsv"))[150:] == ['"a', 'b"']
+    with pytest.raises(ValueError, match="line 2: quotation marks join 2 lines.* quoted=True"):
+        texts(path)
+    with pytest.raises(ValueError, match="line 152: .* quoted=False"):
+        texts(saved("text\ty\n" + "c\t1\n" * 150 + '"a\t0\nb"\t1\n', "a.tsv"))
     assert (texts(path, quoted=False), texts(path, quoted=True)) == (['"a', 'b"'], ["a,0\nb"])
     assert texts(saved('text,y\n"Dear Ann,\nhello",1\n')) == ["Dear Ann,\nhello"]
 

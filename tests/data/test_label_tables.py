@@ -59,8 +59,8 @@ def test_the_table_of_a_part_means_the_images_of_that_part(tmp_path):
 def test_a_table_that_contradicts_the_folders_is_named_and_the_user_decides(tmp_path):
     tables = {"p/a.csv": "id,y\na,cat\nb,dog", "q/a.csv": "id,y\na,dog"}
     write(tmp_path, "p/a.png p/b.png q/a.png", tables)
-    with pytest.warns(UserWarning, match="a.csv may have other labels; give labels=True .* labels=False"):
-        assert data.read_images(tmp_path).classes == ["p", "q"]
+    with pytest.raises(ValueError, match="a.csv may have other labels. Give labels=True .* labels=False"):
+        data.read_images(tmp_path)
     assert data.read_images(tmp_path, labels=False).classes == ["p", "q"]
     images = data.read_images(tmp_path, labels=True)
     assert images.clients == ["p", "q"] and rows(images.train.examples) == [(0, 0), (1, 1), (2, 1)]
@@ -85,8 +85,6 @@ def test_columns_of_0_and_1_are_several_labels_or_one_hot_classes(tmp_path):
         ("a,x", "1 images that no row of a label table mentions.*b.png"),
         ("a,x\nb,y\nelse/b,y", "line 4: 'id' is 'else/b', which is not the name of any image"),
         ("a,x\nb,", "line 3: .*has no label"),
-        ("a,1.5\nb,2", "such as '1.5', is read as a separate class"),
-        ("a,cat\nb,Cat", "two classes"),
     ],
 )
 def test_a_warning_names_what_is_missing(tmp_path, text, message):
@@ -162,3 +160,9 @@ def test_the_ids_of_a_test_table_are_not_its_labels(tmp_path):
         data.read_images(write(tmp_path, "all/a.png all/b.png all/c.png all/d.png", tables))
     with pytest.warns(UserWarning, match="2 images that no row of a label table mentions"):
         assert data.read_images(tmp_path, label="y").classes == ["u", "v"]
+
+
+@pytest.mark.parametrize("text, message", [("a,1.5\nb,2", "look like scores"), ("a,cat\nb,Cat", "two classes")])
+def test_labels_that_may_be_no_classes_of_their_own_are_refused(tmp_path, text, message):
+    with pytest.raises(ValueError, match=message):
+        data.read_images(write(tmp_path, "all/a.png all/b.png", {"a.csv": f"id,y\n{text}"}))

@@ -120,9 +120,10 @@ def test_two_masks_of_an_image_are_refused_until_one_is_chosen(tmp_path):
 
 
 @pytest.mark.parametrize("name, pixels", [("labels", np.arange(100, dtype=np.uint8).reshape(10, 10)), ("ann", Y)])
-def test_photographs_and_common_names_stay_classes_with_a_warning(tmp_path, name, pixels):
-    with pytest.warns(UserWarning, match="masks="):
-        assert data.read_images(write(tmp_path, [pixels], "raw/{}.png", name + "/{}.png")).classes == [name, "raw"]
+def test_photographs_and_common_names_are_classes_once_declared(tmp_path, name, pixels):
+    with pytest.raises(ValueError, match="masks="):
+        data.read_images(write(tmp_path, [pixels], "raw/{}.png", name + "/{}.png"))
+    assert data.read_images(tmp_path, layout="class").classes == [name, "raw"]
 
 
 def test_a_table_beside_masks_is_named_and_can_be_chosen(tmp_path):
@@ -173,7 +174,7 @@ def test_where_shapes_cannot_tell_the_user_or_the_other_masks_decide(tmp_path, o
     for drawn_on in ("upright", "stored"):
         write_turned(tmp_path, corner(8, width), orientation, drawn_on)
         assert is_aligned(data.read_images(tmp_path, masks=True, drawn_on=drawn_on).train)
-    with pytest.warns(UserWarning, match="a.png have another EXIF orientation .* drawn_on='stored'"):
+    with pytest.raises(ValueError, match="a.png have another EXIF orientation .* drawn_on='stored'"):
         data.read_images(tmp_path, masks=True)
     write_turned(tmp_path, corner(8, 16), 8, "stored", "b.png")
     assert is_aligned(data.read_images(tmp_path, masks=True, side=8).train)
@@ -227,10 +228,10 @@ def test_smoothing_adds_no_class_and_no_rim_of_another_class(tmp_path, smoothing
     np.testing.assert_array_equal(data.read_images(tmp_path, mask_values=classes).train["y"], train["y"])
 
 
-def test_a_few_added_values_stay_classes_until_the_user_decides(tmp_path):
+def test_a_few_added_values_are_refused_until_the_user_decides(tmp_path):
     write(tmp_path, [Image.fromarray(255 * discs(2)).reduce(2)])
-    with pytest.warns(UserWarning, match="may be from smoothing.* mask_values="):
-        assert data.read_images(tmp_path).classes == ["0", "64", "128", "191", "255"]
+    with pytest.raises(ValueError, match="come from smoothing.* mask_values="):
+        data.read_images(tmp_path)
     assert data.read_images(tmp_path, mask_values="all").classes == ["0", "64", "128", "191", "255"]
     assert data.read_images(tmp_path, mask_values=[0, 255]).classes == ["0", "255"]
 
@@ -246,8 +247,9 @@ def layers(values, heights):
 @pytest.mark.parametrize("count", [6, 18])
 def test_thin_layers_between_thick_ones_keep_their_classes(tmp_path, count):
     mask = layers(np.linspace(0, 255, count), [8, *[8, 1] * (count // 2 - 1), 8])
-    with pytest.warns(UserWarning, match="may be from smoothing"):
-        np.testing.assert_array_equal(values_of(data.read_images(write(tmp_path, [mask]))), mask)
+    with pytest.raises(ValueError, match="come from smoothing"):
+        data.read_images(write(tmp_path, [mask]))
+    np.testing.assert_array_equal(values_of(data.read_images(tmp_path, mask_values="all", ignore="none")), mask)
 
 
 def test_lines_close_to_the_value_around_them_are_no_noise(tmp_path):
@@ -264,8 +266,9 @@ def test_large_areas_of_close_values_stay_apart_in_smoothed_masks(tmp_path):
 def test_faint_noise_does_not_make_white_a_border(tmp_path):
     mask = 255 * discs(2)
     mask[30, 30:50:4], mask[100, 30:50:4] = 254, 1
-    with pytest.warns(UserWarning, match="may be from smoothing"):
-        np.testing.assert_array_equal(values_of(data.read_images(write(tmp_path, [mask]))), mask)
+    with pytest.raises(ValueError, match="come from smoothing"):
+        data.read_images(write(tmp_path, [mask]))
+    np.testing.assert_array_equal(values_of(data.read_images(tmp_path, mask_values="all", ignore="none")), mask)
 
 
 @pytest.mark.parametrize("rows_of_noise", [512, 300])
@@ -311,5 +314,5 @@ def test_smoothed_numbers_of_classes_are_refused_or_named(tmp_path):
     specks, doubled = discs(2), SMOOTHINGS["bilinear"](Image.fromarray(255 * discs(2))).resize((180, 180), 0)
     specks[30, 30:50:4] = 2
     for mask in (specks, doubled, SMOOTHINGS["bilinear"](Image.fromarray(discs(3)))):
-        with pytest.warns(UserWarning, match="may be from smoothing"):
+        with pytest.raises(ValueError, match="come from smoothing.* mask_values="):
             data.read_images(write(tmp_path, [mask]), masks=True)

@@ -162,7 +162,7 @@ def test_a_file_that_may_be_a_test_part_is_not_trained_on_in_silence(tmp_path):
     for value, name in enumerate(["a/trainset", "a/testset", "b/mnisttrain", "b/mnisttest"]):
         put(tmp_path / f"{name}.parquet", [value], label=[0])
     assert rows(data.read_images(tmp_path / "a").test) == ([1], [0])
-    with pytest.warns(UserWarning, match="'mnisttest' is trained on"):
+    with pytest.raises(ValueError, match="'mnisttest' would be trained on"):
         data.read_images(tmp_path / "b")
     assert rows(data.read_images(tmp_path / "b", train="mnisttrain", test="mnisttest").test) == ([3], [0])
 

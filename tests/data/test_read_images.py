@@ -170,10 +170,9 @@ def test_a_source_that_is_no_folder_is_named(tmp_path):
         ("val/0.png", r"splits \['val'\] have no labels"),
         ("train/lost.png preview.png", "2 images that are not in a class folder are left out, such as .*preview.png"),
         ("train/.c/0.png", r"hidden folders of images are left out, such as .*\.c"),
-        ("val/1/0.png", "'val': no training example has the labels"),
     ],
 )
-def test_a_warning_tells_of_images_that_are_left_out_or_cannot_be_learned(tmp_path, more, message):
+def test_a_warning_tells_of_images_that_are_left_out(tmp_path, more, message):
     with pytest.warns(UserWarning, match=message):
         assert read(tree(tmp_path, f"train/a/0.png train/b/0.png {more}"))[0] == "0 a, 1 b"
 
@@ -193,19 +192,19 @@ def test_stray_files_are_passed_over_but_no_image_whatever_its_name(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["holdout", "XrayTest", "eval_set"])
-def test_a_client_that_is_named_like_a_test_part_gets_a_warning_and_can_be_one(tmp_path, name):
+def test_a_client_that_is_named_like_a_test_part_is_refused_and_can_be_one(tmp_path, name):
     tree(tmp_path, f"p/a/0.png q/a/0.png q/b/0.png {name}/b/0.png")
-    with pytest.warns(UserWarning, match=f"'{name}' is trained on.*test="):
+    with pytest.raises(ValueError, match=f"'{name}' would be trained on.*test="):
         read(tmp_path)
     assert read(tmp_path, test=name) == ("0 p/a, 1 q/a, 2 q/b", "3 b")
 
 
 @pytest.mark.parametrize("other", ["Sea_lion", "sea_lion ", "sea lion", "SeaLion", "\uff53ea_lion"])
 @pytest.mark.parametrize("kind, path", [("classes", "{}/p/{}/0.png"), ("clients", "{}/{}/a/0.png")])
-def test_two_spellings_of_a_name_get_a_warning(tmp_path, other, kind, path):
+def test_two_spellings_of_a_class_are_refused_and_those_of_a_client_are_named(tmp_path, other, kind, path):
     for part, name in (("train", "sea_lion"), ("train", "x"), ("train", other), ("test", "x")):
         put(tmp_path / path.format(part, name), COLOURS)
-    with pytest.warns(UserWarning, match=f"are read as two {kind}"):
+    with (pytest.raises if kind == "classes" else pytest.warns)(ValueError if kind == "classes" else UserWarning, match=f"name two {kind}"):
         data.read_images(tmp_path, layout="part/client/class")
 
 
@@ -297,7 +296,7 @@ def test_all_16_bit_images_get_the_scale_of_the_bits_in_use(tmp_path, bits):
 def test_one_bright_pixel_that_darkens_all_images_is_named_and_can_be_clipped(tmp_path):
     put(tmp_path / "a/0.png", np.array([[1600]], np.uint16))
     put(tmp_path / "a/1.png", np.array([[0x8000]], np.uint16))
-    with pytest.warns(UserWarning, match="0.png are nearly black, since .*1.png needs 16 bits"):
+    with pytest.raises(ValueError, match="0.png would be nearly black, since .*1.png needs 16 bits"):
         pixels(tmp_path)
     assert pixels(tmp_path, bits=12).ravel().tolist() == [100, 255]
 

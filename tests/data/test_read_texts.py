@@ -170,10 +170,10 @@ def test_whole_labels_that_a_file_writes_with_a_point_are_sorted_as_numbers(tmp_
     assert texts.examples["y"].tolist() == [0, 2, 1, -100]
 
 
-def test_splits_that_become_clients_get_a_warning(tmp_path):
+def test_splits_that_would_become_clients_are_refused(tmp_path):
     for name in ("trainset.txt", "TestSet.txt"):
         (tmp_path / name).write_text("to")
-    with pytest.warns(UserWarning, match="'TestSet' is read as a client"):
+    with pytest.raises(ValueError, match="'TestSet' would be a client"):
         data.read_texts(tmp_path, tokenizer(), length=4)
 
 

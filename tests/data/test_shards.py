@@ -57,7 +57,7 @@ def test_shards_give_what_the_whole_table_gives(kind, tmp_path):
     [
         ("x,y\n1,0\n2,\n", r"1\.csv, line 3: 'y' is missing"),
         ("x,z,y\n1,1,0\n", "only one has the column 'z'"),
-        ("x;y\n1,234;0\n", "numbers like 0.5 and like 1,234"),
+        ("x;y\n1,234;0\n", "1,234 may mean 1.234 or 1234"),
     ],
 )
 def test_a_shard_that_does_not_fit_is_refused(second, message, tmp_path):
@@ -76,7 +76,7 @@ def test_names_of_missing_files_do_not_become_texts_in_silence(tmp_path):
     assert texts(files, column_names=["text"]) == texts(["a, b", "c"])
     with pytest.raises(FileNotFoundError, match="typo"):
         texts([*files, "typo.txt"], column_names=["text"])
-    with pytest.warns(UserWarning, match="there are no files"):
+    with pytest.raises(ValueError, match="there are no files"):
         texts(["typo.csv"])
 
 

@@ -13,14 +13,13 @@ FLAT = population({"x": np.zeros((4000, 3), np.float32), "y": np.arange(4000)}, 
 IMAGES = population({"x": np.arange(6 * 4, dtype=np.uint8).reshape(6, 2, 2), "y": np.arange(6)}, [1] * 6)
 
 
-def test_noise_of_the_ith_of_n_clients_has_variance_sigma_i_over_n():
+def test_noise_of_the_ith_of_n_clients_has_the_deviation_sigma_i_over_n_minus_one():
     noisy = shift.noise(jax.random.key(0), FLAT, sigma=0.4)
     for i in range(4):
         variance = float(np.var(client(noisy, i)["x"]))
-        expected = 0.4 * (i + 1) / 4
+        expected = (0.4 * i / 3) ** 2
         error = 4 * expected * np.sqrt(2 / 3000)  # four standard errors of a variance of 3000 normals
-        assert abs(variance - expected) < error
-        assert abs(variance - expected**2) > error  # not sigma read as a standard deviation
+        assert abs(variance - expected) <= error
 
 
 def test_noise_of_sigma_zero_changes_nothing():
@@ -40,7 +39,7 @@ def test_noise_depends_on_the_key():
 
 
 def test_noise_spares_rows_nobody_owns():
-    part = Population({"x": jnp.zeros((4, 2))}, jnp.array([1]), jnp.array([2]))
+    part = Population({"x": jnp.zeros((4, 2))}, jnp.array([0, 1]), jnp.array([0, 2]))
     changed = np.any(np.asarray(shift.noise(jax.random.key(0), part, sigma=1.0).examples["x"]) != 0, axis=1)
     assert changed.tolist() == [False, True, True, False]
 

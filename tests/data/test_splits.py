@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import pickle
-import shutil
 from pathlib import Path
 
 import numpy as np
@@ -138,12 +137,12 @@ def test_a_large_corpus_is_checked_at_the_ends_of_its_shards_and_then_as_it_is_r
 
 
 def test_shards_are_not_taken_for_settings_or_splits_for_one_corpus_in_silence():
-    with pytest.warns(messages.DoubtfulData, match=r"'web/web_train_\*.bin' in quotation marks"):
-        reading.warn_of_shards(sorted(Path("web").iterdir()))
-    with pytest.warns(messages.DoubtfulData, match="training and held-out files are read as one corpus"):
+    with pytest.raises(ValueError, match=r"'web/web_train_\*.bin' in quotation marks"):
+        reading.refuse_shards(sorted(Path("web").iterdir()))
+    with pytest.raises(ValueError, match="would be mixed in one corpus"):
         _corpus.splits_of("web/*.bin")
     with messages.collected() as doubts:
-        reading.warn_of_shards(["plays.txt", "novels.txt"])
+        reading.refuse_shards(["plays.txt", "novels.txt"])
     assert not doubts
 
 
@@ -180,16 +179,3 @@ def test_a_text_between_rows_is_given_on_the_command_line_and_characters_come_fr
     words = "--methods single --devices 1 --data lines --tokenizer characters --length 6 --rounds 1 --seeds 1 --out run"
     assert not main(["compare", *words.split(), "--join-rows", "|\\n", "--model", "char_gru:4,8", "--batch-size", "4"])
     assert json.loads(Path("run/data.json").read_text())["tokens"]["characters"] == "\n abc|"
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*one corpus")
-def test_a_run_that_has_trained_on_all_splits_of_a_folder_resumes_so():
-    Path("texts").mkdir()
-    for name in ("a_train", "b_train", "c_val"):
-        Path(f"texts/{name}.txt").write_text(f"The text {name} has some words.\n" * 3)
-    options = {"tokenizer": "bytes", "data_name": "texts"}
-    losses("ring", "texts/*.txt", rounds=1, **options)  # whose data.json names no training shards
-    shutil.copytree("run", "unbroken")
-    expected = losses("ring", "texts/*.txt", out="unbroken", resume=True, **options)
-    assert losses("ring", "texts", resume=True, tokenizer="bytes") == expected

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jfed import _machine, data, messages, report
+from jfed import _machine, data, report
 from jfed.data.table import MISSING
 
 RNG = np.random.default_rng(0)
@@ -105,7 +105,7 @@ def test_parties_get_leaves_of_their_own(tmp_path):
         (CLEAN + "1,2,ill\n", "line 32: it has 3 cells, but the header has 4"),
         (CLEAN + "1,2,ill,Rome,Italy\n", "line 32: it has 5 cells"),
         (CLEAN.replace("sugar", "age"), "'age' names two columns"),
-        (CLEAN.replace("Rome", "ROME", 1), "'town' has both 'ROME' and 'Rome'"),
+        ("gene,state,town\nAa,ill,Rome\nAA,well,Rome\n", "'gene' has both 'AA' and 'Aa'"),
         (CLEAN.replace("5.", "5,").replace(",", ";"), "cells, but the header has"),
         (
             "age;pay;state;town\n" + "".join(f"{i};1.{i}00;ill;Rome\n" for i in range(1, 9)),
@@ -119,7 +119,7 @@ def test_parties_get_leaves_of_their_own(tmp_path):
         (b"", "the file is empty"),
         (codecs.BOM_UTF8, "the file is empty"),
         (
-            "age,pay,state,town\n" + "".join(f'{i},"1,{i}00",ill,Rome\n' for i in range(9)),
+            "age;pay;state;town\n" + "".join(f"{i};1,{i}00;ill;Rome\n" for i in range(9)),
             "1,000 may mean 1.000 or 1000",
         ),
         (CLEAN.replace(f"{ROWS[2][0]},", f"{'x' * 9999},", 1), "line 4: 'age' is 'x{59}, which is not a finite"),
@@ -181,8 +181,9 @@ def test_a_second_table_is_read_by_the_rules_of_the_first(tmp_path):
     run = report.open_run(tmp_path / "run", {})
     report.save(run, rules=first.rules)
     for like in (first, first.rules, run.folder / "rules.json"):
-        with pytest.warns(messages.DoubtfulData, match=r"it lacks the columns \['sugar'\]"):
-            second = table(tmp_path, "state,age\nwell,30\nwell,\n", label=None, client=None, like=like)
+        with pytest.raises(ValueError, match=r"it lacks the columns \['sugar'\]"):
+            table(tmp_path, "state,age\nwell,30\nwell,\n", label=None, client=None, like=like)
+        second = table(tmp_path, "state,age,sugar\nwell,30,\nwell,,\n", label=None, client=None, like=like)
         assert (second.names, second.examples["y"].tolist()) == (first.names, [1, 1])
         age, sugar = first.rules.columns["age"], first.rules.columns["sugar"]
         np.testing.assert_allclose(second.examples["x"], [[30, sugar, 1], [age, sugar, 1]], rtol=1e-6)
@@ -241,10 +242,12 @@ def test_what_the_first_rows_do_not_show_is_read_too(tmp_path):
         table(tmp_path, late.format("much"))
 
 
-def test_numbers_with_too_many_digits_are_told(tmp_path):
+def test_numbers_with_too_many_digits_are_refused_only_if_their_differences_are_lost(tmp_path):
     times = "time,state\n" + "".join(f"{1_700_000_000 + 10 * i},ill\n" for i in range(6))
-    with pytest.warns(UserWarning, match="'time' has more digits than float32 holds"):
+    with pytest.raises(ValueError, match="'time' differ only in digits that float32 does not hold"):
         table(tmp_path, times, client=None)
+    sales = table(tmp_path, "sales,state\n123456789,ill\n987654321,well\n", client=None)
+    np.testing.assert_allclose(sales.examples["x"][:, 0], [123456789, 987654321], rtol=1e-7)
 
 
 def test_a_frame_and_its_parquet_file_are_read_without_row_numbers(tmp_path):
@@ -289,7 +292,7 @@ def test_cells_that_a_workbook_hides_are_found_or_named(tmp_path):
             "line 4: 'sugar' is missing, since .* a formula without its value",
         ),
         (lambda sheet: sheet.merge_cells("C3:C5"), {}, "line 4: 'state' is missing, since cells are merged"),
-        (lambda sheet: sheet.cell(2, 2, "1,736"), {}, "1,736 may mean"),
+        (lambda sheet: sheet.cell(2, 2, "1,736"), {}, "'1,736', which is not a finite"),
     ):
         with pytest.raises(ValueError, match=message):
             read(change, **how)
@@ -313,9 +316,9 @@ def test_a_few_amounts_and_other_negative_numbers_are_words_with_a_warning(tmp_p
         assert f"a={negative}" in data.read_table(path, label="y").names["x"]
 
 
-def test_a_last_row_that_may_hold_totals_is_kept_with_a_warning(tmp_path):
-    with pytest.warns(UserWarning, match="line 32: its numbers are the sums"):
-        assert len(table(tmp_path, CLEAN + f"{sum(int(row[0]) for row in ROWS)},,ill,Rome\n").owner) == 31
+def test_a_last_row_that_may_hold_totals_is_refused(tmp_path):
+    with pytest.raises(ValueError, match="line 32: its numbers are the sums"):
+        table(tmp_path, CLEAN + f"{sum(int(row[0]) for row in ROWS)},,ill,Rome\n")
 
 
 def test_a_dash_may_be_a_class_or_a_client(tmp_path):
@@ -349,9 +352,10 @@ def test_dates_and_amounts_in_any_notation_are_refused_unless_they_are_called_wo
     assert table(tmp_path, content, client=None, words="when").examples["x"].shape == (20, 40)
 
 
-def test_a_dash_beside_several_classes_gets_a_warning(tmp_path):
-    with pytest.warns(UserWarning, match="'state' has '-'"):
+def test_a_dash_beside_several_classes_is_refused_until_declared(tmp_path):
+    with pytest.raises(ValueError, match="'state' has '-'"):
         table(tmp_path, CLEAN.replace("well", "-", 1))
+    assert table(tmp_path, CLEAN.replace("well", "-", 1), words=["state"]).classes == ["-", "ill", "well"]
 
 
 @pytest.mark.parametrize("form", ["rs12{}", "SEPT{}", "CAD-{}", "KR-{}", "Sun {}", "Mon {}h", "Wave {} 2020"])
@@ -384,3 +388,41 @@ def test_the_label_cannot_be_left_out(tmp_path):
     (tmp_path / "rows.csv").write_text("a,y\n1,0\n2,1\n")
     with pytest.raises(ValueError, match="'y' is the label column"):
         data.read_table(tmp_path / "rows.csv", label="y", leave_out="y")
+
+
+@pytest.mark.parametrize(
+    ("separator", "cells", "values"),
+    [
+        (",", ["1,200", "950", "12,000"], [1200, 950, 12000]),
+        (",", ["950"] * 300 + ["1,000"], [950] * 300 + [1000]),
+        (",", ["1,200.50", "0.25", "-1,234,567"], [1200.5, 0.25, -1234567]),
+        (",", ["$1,200", "$950", "$3.50"], [1200, 950, 3.5]),
+        (",", ["1.200,50", "0,25", "3"], [1200.5, 0.25, 3]),
+        (";", ["1.200,50", "0,25", "1.200"], [1200.5, 0.25, 1200]),
+        (";", ["1.234.567", "1.200", "7"], [1234567, 1200, 7]),
+        (";", ["1\u202f200,5", "1 200", "7"], [1200.5, 1200, 7]),
+        (";", ["1'200.5", "1'200", "7"], [1200.5, 1200, 7]),
+    ],
+)
+def test_thousands_may_be_separated_in_features_and_labels(separator, cells, values, tmp_path):
+    rows = [f'"{cell}"{separator}"{cell.replace("$", "")}"' for cell in cells]
+    (tmp_path / "pay.csv").write_text("\n".join([f"pay{separator}next", *rows]), encoding="utf-8")
+    examples = data.read_table(tmp_path / "pay.csv", label="next").examples
+    assert examples["x"][:, 0].tolist() == values == examples["y"].tolist()
+
+
+def test_a_word_in_another_letter_case_is_the_same_word(tmp_path):
+    rows = "ward,sex,state,town\nGeneral,M,ill,Rome\ngeneral,F,Ill,ROME\nGeneral,F,ill,Rome\nICU,M,well,Oslo\n"
+    first = table(tmp_path, rows)
+    assert first.names["x"] == ["ward=General", "ward=ICU", "sex=F", "sex=M"]
+    assert (first.classes, first.clients, first.examples["y"].tolist()) == (
+        ["ill", "well"],
+        ["Oslo", "Rome"],
+        [0, 0, 0, 1],
+    )
+    second = table(tmp_path, "ward,sex\nicu,f\nGENERAL,m\n", label=None, client=None, like=first)
+    assert second.examples["x"].tolist() == [[0, 1, 1, 0], [1, 0, 0, 1]]
+
+
+def test_the_index_that_pandas_stores_is_no_feature(tmp_path):
+    assert table(tmp_path, "age,state,__index_level_0__\n3,ill,7\n4,well,2\n", client=None).names == {"x": ["age"]}

@@ -4,7 +4,6 @@ import dataclasses
 import datetime
 import functools
 import json
-import warnings
 
 import numpy as np
 import pandas as pd
@@ -174,25 +173,26 @@ def test_labels_become_classes_or_scores(labels, options, y, classes):
     ("labels", "for_scores"),
     [(["1.5", "2.5"] * 10, {"classes": 1}), (["1,5", "2,5"], {"decimal": ","})],
 )
-def test_a_few_repeated_fractions_and_numbers_with_commas_are_classes(labels, for_scores):
-    with pytest.warns(UserWarning, match=f"read as classes, .* Give {min(for_scores)}="):
-        assert labelled(labels).classes == labels[:2]
+def test_a_few_repeated_fractions_and_numbers_with_commas_need_a_declaration(labels, for_scores):
+    with pytest.raises(ValueError, match=f"may be classes or .* Give {min(for_scores)}="):
+        labelled(labels)
     assert labelled(labels, **for_scores).examples["y"][:2].tolist() == [[1.5], [2.5]]
 
 
 @pytest.mark.parametrize("names", [[f"{250 + i}.{i % 9 + 1}" for i in range(13)], ["1.1", "1.2", "2.1", "other"]])
-def test_decimal_codes_that_recur_are_classes_and_a_scale_is_not(names):
-    with pytest.warns(UserWarning, match="classes="):
-        assert labelled(names * 10).classes == names
+def test_decimal_codes_that_recur_need_a_declaration_and_a_scale_does_not(names):
+    with pytest.raises(ValueError, match="classes="):
+        labelled(names * 10)
+    assert labelled(names * 10, classes=names).classes == names
     assert labelled([str(150 + i / 2) for i in range(20)] * 10).classes == []
 
 
-def test_a_file_beside_the_folders_of_classes_is_a_class(tmp_path):
+def test_a_file_beside_the_folders_of_classes_is_refused(tmp_path):
     (tmp_path / "ham").mkdir()
     for name in ("ham/1.txt", "eggs.txt"):
         (tmp_path / name).write_text("a")
-    with pytest.warns(UserWarning, match="read as a class each"):
-        assert labelled(tmp_path).classes == ["eggs", "ham"]
+    with pytest.raises(ValueError, match="may be a class or a stray file"):
+        labelled(tmp_path)
 
 
 def test_a_test_part_has_the_kind_of_labels_of_the_first():
@@ -206,16 +206,16 @@ def test_a_test_part_has_the_kind_of_labels_of_the_first():
 @pytest.mark.parametrize(
     ("labels", "of_model", "message"),
     [
-        (["good", "Good"], (), "both 'Good' and 'good'"),
+        (["aa", "Aa"], (), "both 'Aa' and 'aa'"),
         (["85%", "20%"], (), "like '20%', which look like amounts or dates but are not plain numbers"),
         (["a", "b", "-"], (), "has '-'"),
         ([0, 1, 2, -1], (), "has '-1'"),
-        ([0, 1, "one"], (), "row 3: 'y' is 'one', which is read as a class of its own"),
+        ([0, 1, "one"], (), "row 3: 'y' is 'one', although the other labels are mostly numbers"),
         (["pos", "neg"], ("good", "bad"), "the model's classes .* lack 'neg'"),
     ],
 )
-def test_a_doubtful_class_gets_a_warning_until_the_classes_are_listed(labels, of_model, message):
-    with pytest.warns(UserWarning, match=message):
+def test_a_doubtful_class_is_refused_until_the_classes_are_listed(labels, of_model, message):
+    with pytest.raises(ValueError, match=message):
         labelled(labels, of_model)
     assert labelled(labels, of_model, classes=labels).examples["y"].tolist() == list(range(len(labels)))
 
@@ -253,10 +253,9 @@ def test_the_folders_of_imdb_have_two_classes(tmp_path):
         labelled(tmp_path)
 
 
-@pytest.mark.parametrize("names", [["1.0", "10.0", "2.0"], ["20", "2E1", "3A1"], ["250.0", "401.9", "V45.8"]])
+@pytest.mark.parametrize("names", [["1.0", "10.0", "2.0"], ["2E1", "3A1", "4B2"], ["250.0", "401.9", "V45.8"]])
 def test_classes_that_look_like_numbers_keep_their_spelling(names):
-    with warnings.catch_warnings(action="ignore"):  # of a word among numbers
-        train = labelled(names)
+    train = labelled(names)
     assert (train.classes, train.examples["y"].tolist()) == (names, [0, 1, 2])
     assert labelled(names[::-1], like=train).examples["y"].tolist() == [2, 1, 0]
 
@@ -276,8 +275,8 @@ def test_a_column_with_only_the_names_of_tools_is_not_read():
     assert tokens([{"text": [ASK, SAY], "tools": ["search"]}]) == tokens([[ASK, SAY]])
 
 
-def test_sections_that_are_the_same_score_get_a_warning():
-    with pytest.warns(UserWarning, match="both 1.1 and 1.10"):
+def test_sections_that_are_the_same_score_are_refused():
+    with pytest.raises(ValueError, match="both 1.1 and 1.10"):
         labelled(["1.1", "1.2", "1.10"])
 
 
@@ -291,23 +290,28 @@ def test_messages_of_the_type_json_in_parquet_are_decoded(tmp_path):
     assert found == wanted
 
 
-def test_classes_in_another_order_than_the_pretrained_heads_get_a_warning():
+def test_classes_in_another_order_than_the_pretrained_heads_are_refused():
     tokenizer = dataclasses.replace(data.tokenizer(tiny_models.FOLDER / "bert"), classes=("B", "A"))
-    with pytest.warns(UserWarning, match="the pretrained head has the order"):
+    with pytest.raises(ValueError, match="the pretrained head has the order"):
         data.read_texts([{"text": "a", "y": "a"}], tokenizer, length=4, label="y", classes=["a", "b"])
 
 
 def test_a_file_called_license_may_be_a_class(tmp_path):
     for name in ("billing", "license"):
         (tmp_path / f"{name}.txt").write_text("a")
-    with pytest.warns(UserWarning, match="license.txt: it is read as a text"):
-        assert labelled(tmp_path).classes == ["billing", "license"]
+    with pytest.raises(ValueError, match="license.txt: it may be a text"):
+        labelled(tmp_path)
     assert labelled(tmp_path, classes=["license", "billing"]).examples["y"].tolist() == [1, 0]
 
 
-def test_broken_tools_are_refused_only_if_they_are_asked_for():
+def test_broken_tools_are_refused():
     rows = [{"text": [ASK, SAY], "tools": "{broken"}]
-    with pytest.warns(UserWarning, match="row 1: no prompt gets its tools"):
-        assert tokens(rows) == tokens([[ASK, SAY]])
+    with pytest.raises(ValueError, match="row 1: the column 'tools' of tools"):
+        tokens(rows)
     with pytest.raises(ValueError, match="broken JSON"):
         tokens(rows, tools="tools")
+
+
+def test_labels_in_another_letter_case_are_one_class():
+    train = labelled(["good", "Good", "bad", "good"])
+    assert (train.classes, train.examples["y"].tolist()) == (["bad", "good"], [1, 1, 0, 1])

@@ -72,7 +72,7 @@ def test_an_october_that_has_lost_its_zero_is_found_by_its_row():
 def test_the_order_of_the_rows_tells_day_from_month():
     frame = pd.DataFrame({"when": [int(f"{day}{month:02}2020") for month in (1, 2, 3) for day in (1, 2, 3)]})
     assert _times.times_of(frame, "when", None, are_series=False).order.tolist() == list(range(9))
-    with pytest.warns(messages.DoubtfulData, match="ordered as plain numbers"):
+    with pytest.raises(ValueError, match="or as month, day and year"):
         _times.times_of(frame.sort_values("when"), "when", None, are_series=False)
 
 
@@ -92,11 +92,11 @@ def test_a_date_with_few_digits_is_read_if_the_rows_have_its_order_and_else_refu
         shuffled_order(IN_ROWS[name], are_series=False)
 
 
-def test_regular_runs_that_the_order_would_interleave_are_warned_of():
+def test_regular_runs_that_the_order_would_interleave_are_refused():
     frame = pd.DataFrame(
         {"when": [int(f"{time:%d%m%H}") for time in pd.date_range("2020-01-01", periods=150, freq="12h")]}
     )
-    with pytest.warns(messages.DoubtfulData, match="regular runs"):
+    with pytest.raises(ValueError, match="regular runs"):
         _times.times_of(frame, "when", None, are_series=False)
     sites = pd.DataFrame({"when": np.append(np.arange(5000, 5040), np.arange(5000, 5040) + 0.5)})
     _times.times_of(sites, "when", np.arange(80) // 40, are_series=False)
@@ -117,3 +117,27 @@ def test_a_missing_month_is_named():
 def test_short_dates_whose_large_unit_comes_first_keep_the_order_of_numbers(form, step):
     times = pd.date_range("2001-01-01", periods={"D": 365, "MS": 280}[step], freq=step).strftime(form)
     assert shuffled_order(times, are_series=False) == list(range(len(times)))
+
+
+@pytest.mark.parametrize(
+    "form",
+    ["%d-%b-%y", "%d-%b-%Y", "%d %B %Y", "%b %d, %Y", "%m/%d/%y", "%d.%m.%Y", "%m/%d/%Y %I:%M:%S %p", "%A, %B %d, %Y"],
+)
+@pytest.mark.parametrize("first", ["2023-12-24", "2024-05-01"])
+def test_usual_dates_are_read_whatever_the_first_is(form, first):
+    dates = pd.date_range(first, periods=120, freq="12h" if "%p" in form else "D")
+    times = _times.times_of(pd.DataFrame({"when": dates.strftime(form)}), "when", None, are_series=False)
+    assert times.values.tolist() == [date.timestamp() for date in dates]
+
+
+@pytest.mark.parametrize("cell", ["now", "today"])
+@pytest.mark.parametrize("others", [["2024-01-24", "2024-01-25"], ["24-Jan-24", "25-Jan-24"]])
+def test_no_time_comes_from_the_clock(cell, others):
+    with pytest.raises(ValueError, match=f"3: 'when' is '{cell}', which is not a time"):
+        _times.times_of(pd.DataFrame({"when": [*others, cell]}), "when", None, are_series=False)
+
+
+@pytest.mark.skipif(pd.__version__ < "3", reason="earlier releases count nanoseconds, and refuse the row")
+def test_a_date_beyond_2262_is_the_last():
+    times = _times.times_of(pd.DataFrame({"when": ["9999-12-31", "2024-01-24"]}), "when", None, are_series=False)
+    assert times.values.tolist() == [253_402_214_400, 1_706_054_400]

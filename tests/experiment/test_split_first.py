@@ -88,7 +88,14 @@ KINDS = {
     "tuning": table(test=0.3, tune={"learning_rate": [0.01, 0.1]}, learning_rate=None),
     "validation": table(test=0.3, result="validation", validation=0.2),
     "personal models": table(test=0.3, methods=["ditto"]),
-    "parties": table(sites=False, test=0.3, partition="iid", parties=2, methods=["vertical"], model="mlp:4"),
+    "parties": table(
+        sites=False,
+        test=0.3,
+        partition="iid",
+        parties={"a": ["row", "dose"], "b": ["load", "ward"]},
+        methods=["vertical"],
+        model="mlp:4",
+    ),
     "devices": table(sites=False, test=0.3, devices=1, methods=["data_parallel"]),
     "arrays": arrays("ill", test=0.3, partition="iid"),
     "amounts in arrays": arrays("amount", test=0.3, partition="iid", standardise=False),
@@ -202,7 +209,7 @@ def test_online_auc_and_f1_are_those_of_all_predictions(tmp_path):
     stream = data.by_owner({"x": x[:, None], "y": y}, np.arange(ROWS) % 2)
     options = {"online": 2, "history": 5, "every": 5, "metrics": ["auc", "f1"], "seeds": 1, "keep_models": True}
     result = run.compare(["frozen"], "logistic_regression", stream, out=tmp_path, **options)
-    model, params = experiment.load_model(tmp_path)
+    model, params = experiment.load_model(tmp_path, "frozen")
     logits = np.asarray(model.apply(params, x[:, None]))
     score = logits[:, 1] - logits[:, 0]
     for prefix, rows in (("", slice(20, None)), ("recent_", slice(40, None))):

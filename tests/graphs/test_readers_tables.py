@@ -3,7 +3,6 @@
 import pandas as pd
 import pytest
 
-from jfed import messages
 from jfed.graphs import readers
 
 NODES = "id,age,topic\n3,30,b\n1,10,\n2,20,a\n"
@@ -109,8 +108,8 @@ def test_named_columns_give_ends_clients_parts_and_targets(read):
     assert (graph.y[graph.is_labelled].tolist(), graph.edges.tolist()) == ([0.5, 2], PATH)
 
 
-def test_a_row_of_totals_is_doubted(read):
-    with pytest.warns(messages.DoubtfulData, match="line 5.*totals"):
+def test_a_row_of_totals_is_refused(read):
+    with pytest.raises(ValueError, match="line 5.*totals"):
         read(NODES + "all,60,")
 
 
@@ -139,8 +138,8 @@ def test_an_index_may_hold_the_ids_in_any_format(tmp_path, form, index):
 @pytest.mark.parametrize(
     ("rows", "words"), [("1,train,a\n2,test,b\n3,test,a", "part="), ("1,5,-1\n2,6,0\n3,7,1", "missing=")]
 )
-def test_a_split_among_the_features_and_a_class_of_minus_one_warn(read, rows, words):
-    with pytest.warns(messages.DoubtfulData, match=words):
+def test_a_split_among_the_features_and_a_class_of_minus_one_are_refused(read, rows, words):
+    with pytest.raises(ValueError, match=words):
         read(f"{NODES.splitlines()[0]}\n{rows}", EDGES)
 
 
@@ -150,7 +149,7 @@ def test_two_columns_of_nodes_that_give_other_edges_are_a_question(read):
         with pytest.raises(ValueError, match="may contain the ids of the nodes. Name the right one with node="):
             read(nodes.format(*names))
         assert read(nodes.format(*names), node=names[1]).edges.tolist() == PATH
-    with pytest.warns(messages.DoubtfulData, match="'id' is used because of its name"):
+    with pytest.raises(ValueError, match="may contain the ids of the nodes"):
         read(nodes.format("id", "rank"))
     assert read(nodes.format("rank", "id"), node="id").edges.tolist() == PATH
     assert read("id,patient_id,topic\n3,1,b\n1,2,a\n2,3,a\n4,3,b\n").edges.tolist() == PATH
@@ -159,6 +158,6 @@ def test_two_columns_of_nodes_that_give_other_edges_are_a_question(read):
 
 def test_the_times_of_edges_are_not_their_ends_and_a_second_pair_is_named(read):
     assert read(edges="start,end,u,v\n2,3,3,1\n1,3,1,2\n").edges.tolist() == PATH
-    with pytest.warns(messages.DoubtfulData, match="columns .'from', 'to'. may also be the two ends"):
+    with pytest.raises(ValueError, match="columns .'from', 'to'. may be the two ends"):
         read(edges="from,to,source,target\n2,3,3,1\n1,3,1,2\n")
     assert read(edges="from,to,source,target\n2,3,3,1\n1,3,1,2\n", ends=["source", "target"]).edges.tolist() == PATH

@@ -43,11 +43,10 @@ def splits_of(source: str | os.PathLike) -> _splits.Splits:
         splits = _splits.by_names(paths[0], _splits.in_order(files) if holds_tokens(files[0]) else files)
     named = {_splits.split_of(Path(path.name)) for path in splits.train}
     if "train" in named and named & {"validation", "test"}:
-        what = (
-            f"{_validate.shown(str(source))}: its training and held-out files are read as one corpus, which mixes the "
-            "splits"
+        raise ValueError(
+            f"{_validate.shown(str(source))}: these are training files and held-out files, which would be mixed in "
+            "one corpus. Give their folder, or a pattern for the files of one split, as in 'train*.txt'."
         )
-        messages.warn(messages.DoubtfulData, what, "Give a pattern for the files of one split, as in 'train*.txt'")
     if splits.others:
         what = (
             f"{source}: {len(splits.others)} files are left out because their names contain no split (train, val or "
@@ -59,21 +58,17 @@ def splits_of(source: str | os.PathLike) -> _splits.Splits:
             "To train on them, add 'train' to their names, or give a glob pattern that matches all training files",
         )
     if "," not in os.fspath(source):  # a list has what its author wants
-        _check_complete([*splits.train, *splits.validation, *splits.test], is_folder=paths[0].is_dir())
+        _check_complete([*splits.train, *splits.validation, *splits.test])
     return splits
 
 
-def _check_complete(shards: Sequence[Path], *, is_folder: bool) -> None:
+def _check_complete(shards: Sequence[Path]) -> None:
     absent = _splits.missing(shards)
-    if absent is None or os.path.exists(absent):
-        return
-    what, fix = (
-        f"{absent}: this shard is missing from the numbered files",
-        "Download the shard, or list the other shards, separated by commas, to train without it",
-    )
-    if is_folder and holds_tokens(shards[0]):
-        raise ValueError(f"{what}. {fix}.")
-    messages.warn(messages.DoubtfulData, what, fix)
+    if absent is not None and not os.path.exists(absent):
+        raise ValueError(
+            f"{absent}: this shard is missing from the numbered files. Download the shard, or list the other "
+            "shards, separated by commas, to train without it."
+        )
 
 
 def read(

@@ -62,7 +62,7 @@ class Texts:
             _check_shard(file)
         if len(self._files) > 1 and (empty := [file for file in self._files if not file.stat().st_size]):
             what = f"{empty[0]}: this shard is empty (empty shards: {len(empty)} of {len(self._files)})"
-            messages.warn(messages.DoubtfulData, what, "Download the empty shards again, or delete them")
+            raise ValueError(f"{what}. Download the empty shards again, or delete them.")
 
     def __iter__(self) -> Iterator[Document]:
         if self._separator is None:

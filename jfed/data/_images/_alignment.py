@@ -77,7 +77,7 @@ def to_orientation(codes: np.ndarray, applied: int, wanted: int) -> np.ndarray:
 
 
 def _usual(pairs: Sequence[Pair], readings: Sequence[list[str]]) -> str:
-    """On what the masks were drawn whose shapes tell it; a warning names the others if these do not agree."""
+    """On what the masks were drawn whose shapes tell it; the others are refused if these do not agree."""
     matters = [
         (pair, own)
         for pair, own in zip(pairs, readings, strict=True)
@@ -93,13 +93,11 @@ def _usual(pairs: Sequence[Pair], readings: Sequence[list[str]]) -> str:
         return usual
     if doubtful := [pair for pair, own in matters if len(own) > 1]:
         first = doubtful[0]
-        found = (
+        raise ValueError(
             f"{len(doubtful)} masks such as {first.name} have another EXIF orientation than their images "
-            f"({first.mask.orientation} and {first.image.orientation}), so jfed assumes that they were drawn on the "
-            "upright images"
+            f"({first.mask.orientation} and {first.image.orientation}). Give drawn_on='upright' if they were drawn "
+            "on the upright images, or drawn_on='stored' if they were drawn on the unrotated pixels."
         )
-        fix = "give drawn_on='upright' to confirm this, or drawn_on='stored' if they were drawn on the unrotated pixels"
-        messages.warn(messages.DoubtfulData, found, fix)
     return UPRIGHT
 
 

@@ -61,14 +61,10 @@ def bits_in_use(brightest: Mapping[str, int]) -> int:
             "images. To scale them differently, give bits= with a number from 8 to 16."
         )
     if dark := [name for name, value in brightest.items() if value >> (bits - 8) < _NEARLY_BLACK <= value]:
-        found = (
-            f"{len(dark)} images such as {dark[0]} are nearly black, since all images share one scale and "
-            f"{top} needs {bits} bits"
-        )
-        messages.warn(
-            messages.DoubtfulData,
-            found,
-            f"give bits={bits} to confirm this scale, or fewer bits to brighten the images and clip the largest values",
+        raise ValueError(
+            f"{len(dark)} images such as {dark[0]} would be nearly black, since all images share one scale and "
+            f"{top} needs {bits} bits. Give bits={bits} to confirm this scale, or fewer bits to brighten the "
+            "images and clip the largest values."
         )
     return bits
 

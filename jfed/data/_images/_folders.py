@@ -105,7 +105,8 @@ def of_files(root: Path, files: Sequence[File], layout: str | None, asked: Parts
     doubtful = _words.maybe_held_out(found.clients + (found.classes if may_be_parts else []))
     if doubtful and layout is None and not found.test:
         fix = f"If it is the test split, name the splits with test= and train=. Otherwise give layout={spelled!r}"
-        notes.append(f"the folder {doubtful[0]!r} is trained on, although its name suggests a test split. {fix}")
+        cause = f"the folder {doubtful[0]!r} would be trained on, although its name suggests a test split"
+        notes.append(_listing.Ambiguity(f"{cause}. {fix}"))
     return found
 
 

@@ -83,7 +83,7 @@ def listing(
                 f"{table.cells.where}: the labels are read from the columns {own!r:.200}. Give label= to use other "
                 "columns."
             )
-        labels = _classes(table, *own) if len(own) == 1 else _flags(table, names)
+        labels = _classes(table, own[0], is_named=columns.label is not None) if len(own) == 1 else _flags(table, names)
         entries += _entries(table, index, labels, "/".join(owner[wrappers:]), columns, asked)
     entries = _once_each(entries)
 
@@ -254,25 +254,24 @@ def _filled(table: Table, option: str, name: str) -> list[str]:
     return words
 
 
-def _classes(table: Table, column: str) -> list[str]:
+def _classes(table: Table, column: str, *, is_named: bool) -> list[str]:
     words = table.words(column)
     names = {word: name_of(word) for word in {*words}}
-    _names.warn_of_marks(table.cells.where, column, {*names.values()}, "if the label is missing, write -100 instead")
+    fix = "Write -100 if the label is missing, or else give the class another name"
+    _names.refuse_marks(table.cells.where, column, {*names.values()}, fix)
     if "" in names and len(names) > 1:
         found = f"{table.cells.describe(column, [not word for word in words])}, so its image has no label"
         messages.warn(messages.DoubtfulData, found, "fill in the label, or write -100 to mark the image as unlabelled")
-    has_lists_or_scores = any("|" in name or (_cells.number(name, ".") or 0) % 1 for name in names)
-    if has_lists_or_scores or len(names) > max(_names.FEW, len(words) / 2):
-        found = (
-            f"{table.cells.where}: each of the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}"
-        )
-        seeming = "scores" if has_lists_or_scores else "ids"
-        if any("|" in name for name in names):
-            seeming = "lists of labels"
-        messages.warn(
-            messages.DoubtfulData,
-            f"{found}, is read as a separate class, although the values look like {seeming}",
-            "if they are not classes, name the right column or columns with label=",
+    has_lists = any("|" in name for name in names)
+    has_scores = any((_cells.number(name, ".") or 0) % 1 for name in names) and (
+        len(names) > _names.FEW or not is_named
+    )
+    if has_lists or has_scores or (len(names) > max(_names.FEW, len(words) / 2) and not is_named):
+        seeming = "lists of labels" if has_lists else "scores" if has_scores else "ids"
+        raise ValueError(
+            f"{table.cells.where}: the {len(names)} values of {column!r}, such as {max(names, key=len)!r:.60}, look "
+            f"like {seeming} rather than classes. Name a column of classes with label=, or a column of 0 and 1 for "
+            "each label."
         )
     return [names[word] for word in words]
 

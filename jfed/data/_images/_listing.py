@@ -41,6 +41,10 @@ class Example(NamedTuple):
     client: int  # -1 for none
 
 
+class Ambiguity(str):
+    """A note for which `read_images` refuses a listing, once it has chosen that one."""
+
+
 class Listing(NamedTuple):
     """A data set of images that are not decoded yet."""
 
@@ -48,7 +52,7 @@ class Listing(NamedTuple):
     test: list[Example]
     classes: list[str]
     clients: list[str]
-    notes: list[str]  # on images that are left out, and on doubtful names, for warnings
+    notes: list[str]  # on images that are left out, for warnings; and any `Ambiguity`
     validation: Sequence[Example] = ()
     parts: tuple[Part, ...] = ()
 
@@ -196,7 +200,8 @@ def numbered(
             f"{train[0].picture.name}: this training image belongs to none of the clients {clients!r:.200}. Move it "
             "into the folder of a client."
         )
-    notes = choice.notes + _words.two_spellings("classes", classes) + _words.two_spellings("clients", clients)
+    notes = [*choice.notes, *map(Ambiguity, _words.two_spellings("classes", classes))]
+    notes += _words.two_spellings("clients", clients)
     return Listing(train, test, classes, clients, notes, validation, choice.parts)
 
 

@@ -166,11 +166,10 @@ def _legend(masks: Sequence[Picture], surveys: Sequence[_Survey], given: Asked) 
     _check_count(where, len(codes))
     are_many = most > _MANY_IN_ONE_MASK
     if given.values is None and (are_many or finding.verdict == "doubtful"):
-        found = (
-            f"{name}: this mask has {most} different values, and each is read as a class, but some may be "
-            "from smoothing at the edges"
+        raise ValueError(
+            f"{name}: this mask has {most} different values, which may be classes or come from smoothing at the "
+            f"edges. {_DECLARE.capitalize()}."
         )
-        messages.warn(messages.DoubtfulData, found, _DECLARE)
     if given.ignored is None and not are_many:
         ignored = _border(where, codes, finding)
     return Legend(_classes(where, codes - ignored), by_index)

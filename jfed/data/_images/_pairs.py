@@ -126,8 +126,10 @@ def listing(root: Path, paired: Paired, asked: Parts) -> Listing:
         )
     if not found.test and (doubtful := _words.maybe_held_out(found.clients)):
         found.notes.append(
-            f"the folder {doubtful[0]!r} is trained on, although its name suggests a test split. If it is the test "
-            f"split, give test={doubtful[0]!r}"
+            _listing.Ambiguity(
+                f"the folder {doubtful[0]!r} would be trained on, although its name suggests a test split. "
+                f"If it is the test split, give test={doubtful[0]!r}; otherwise rename it"
+            )
         )
     return found
 

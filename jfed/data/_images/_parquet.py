@@ -92,8 +92,10 @@ def _listed(source: Path | str, shards: dict[str, list[_Shard]], asked: Parts) -
     stems = {_part(Path(source), shard.path) for shard in train if isinstance(shard.path, Path)}
     if len(stems) > 1 and (doubtful := _words.maybe_held_out(stems)):
         choice.notes.append(
-            f"{doubtful[0]!r} is trained on, although its name suggests a test split. If it is the test split, name "
-            "the splits with train= and test="
+            _listing.Ambiguity(
+                f"{doubtful[0]!r} would be trained on, although its name suggests a test split. If it is the test "
+                "split, name the splits with train= and test=; otherwise rename it"
+            )
         )
     classes = _fixed_classes(source, train + test)
     if not classes:
@@ -126,7 +128,7 @@ def _with_minus_one(source: Path | str, shards: dict[str, list[_Shard]]) -> dict
             "without a label."
         )
     if not any(isinstance(y, str) for own in shards.values() for shard in own for y in {*shard.labels}):
-        _classes.warn_of_minus_one(source, of_parts)
+        _classes.refuse_minus_one(source, of_parts)
     return {
         part: [shard._replace(labels=[None if y == _labels.PADDING else y for y in shard.labels]) for shard in own]
         for part, own in shards.items()

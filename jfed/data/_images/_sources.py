@@ -12,7 +12,7 @@ from jfed._storage import _files
 from jfed.data._images import _folders, _label_tables, _masks, _pairs, _table_files, _words
 from jfed.data._images._folders import File
 from jfed.data._images._label_tables import Columns
-from jfed.data._images._listing import Listing, Parts
+from jfed.data._images._listing import Ambiguity, Listing, Parts
 from jfed.data._images._table_files import Index, Table
 
 _LARGEST_UNASKED = 2**25  # bytes of a table that is read only to check the folders
@@ -91,10 +91,9 @@ def _beside_masks(root: Path, files: Sequence[File], paired: _pairs.Paired, aske
             return found
     if asked.layout is not None or not _is_segmentation(root, paired):
         found = _by_folders(root, files, asked)
-        found.notes.append(
-            f"files such as {mask.path} are read as ordinary images, although their names suggest segmentation masks. "
-            f"{fix}"
-        )
+        if asked.layout is None:
+            cause = f"files such as {mask.path} may be ordinary images, but their names suggest masks"
+            found.notes.append(Ambiguity(f"{cause}. {fix}, or layout=, such as layout='class', if they are images"))
         return found
     found = _pairs.listing(root, paired, asked.parts)
     if found.clients:
@@ -181,14 +180,18 @@ def _by_folders(root: Path, files: Sequence[File], asked: Asked) -> Listing:
     rivals += [path for path in paths if (path in tables.unread or path not in small) and _may_have_labels(path)]
     if rivals:
         found.notes.append(
-            f"the folders {found.classes!r:.200} are used as classes, but {rivals[0]} may have other labels; give "
-            "labels=True to read the labels from the table, or labels=False if the folders are right"
+            Ambiguity(
+                f"the folders {found.classes!r:.200} may be classes, but {rivals[0]} may have other labels. Give "
+                "labels=True to read the labels from the table, or labels=False if the folders are right"
+            )
         )
     if odd := [name for name in found.classes + found.clients if "".join(_words.of(name)) in _NO_CLASSES]:
         found.notes.append(
-            f"the folders {odd!r:.200} are read as classes or clients, although their names suggest images or masks. "
-            "For segmentation, name the folders with masks= and image=. Otherwise give layout=, such as "
-            "layout='client/class'"
+            Ambiguity(
+                f"the folders {odd!r:.200} may be classes or clients, but their names suggest images or masks. "
+                "For segmentation, name the folders with masks= and image=. Otherwise give layout=, such as "
+                "layout='client/class'"
+            )
         )
     return found
 

@@ -108,6 +108,7 @@ def two_spellings(kind: str, names: Iterable[str]) -> list[str]:
         other = seen.setdefault(spelling(name), name)
         if other != name and (kind != "classes" or len(other + name) > 2):
             return [
-                f"{other!r} and {name!r} are read as two {kind}. If they mean the same, give them the same spelling"
+                f"{other!r} and {name!r} differ only in spelling, but name two {kind}. Give them one spelling if they "
+                "mean the same, or else clearly different names"
             ]
     return []

@@ -20,6 +20,14 @@ _NUMBER = {
     ".": re.compile(r"[-+\u2212]?(\d++\.?\d*+|\.\d+)([eE][+-]?\d+)?"),
     ",": re.compile(r"[-+\u2212]?(\d++,?\d*+|,\d+)([eE][+-]?\d+)?"),
 }
+_BETWEEN = {".": "[,' \u00a0\u202f]", ",": "[.' \u00a0\u202f]"}  # thousands, by the decimal sign
+_AMOUNT = {  # its sign, a unit, its digits, a unit
+    sign: re.compile(
+        rf"([-+\u2212]?)([$€£¥]?)\s?((?:[1-9]\d{{0,2}}(?:{between}\d{{3}})+|\d+)(?:[{sign}]\d+)?)\s?([%$€£¥]?)"
+    )
+    for sign, between in _BETWEEN.items()
+}
+_PANDAS_INDEX = re.compile(r"__index_level_\d+__")  # as Arrow stores one without a name
 
 
 class Cells(NamedTuple):
@@ -158,6 +166,8 @@ class Asked(NamedTuple):
             name = exact.get(i, cell if cell in wanted else spelled.get(folded(header[i]), cell))
             if name in self.leave_out or not (self.others or name in wanted):
                 continue
+            if _PANDAS_INDEX.fullmatch(str(name)) and name not in wanted and not self.index_name:
+                continue
             if not self.others and i not in exact and name in exact.values():
                 continue
             if name and name in taken:
@@ -248,23 +258,25 @@ def trimmed(cell: Any) -> Any:
 
 def decimal_sign(where: Any, columns: Iterable[Iterable[Any]], separator: str) -> str:
     """Finds the sign before decimals in columns of numbers, or raises a `ValueError` if that needs a guess."""
-    found: dict[str, list[tuple[bool, list[str]]]] = {".": [], ",": []}  # whether a column has whole numbers too
+    sure: dict[str, str] = {}  # for a sign, a cell that is a number only with it
+    doubtful: dict[str, list[tuple[bool, str]]] = {".": [], ",": []}  # whether a column has whole numbers, and a cell
     for column in columns:
         text = [cell.strip() for cell in column if isinstance(cell, str)]
-        for sign, pattern in _NUMBER.items():
-            if cells := [cell for cell in text if sign in cell and pattern.fullmatch(cell)]:
-                found[sign].append((any(map(str.isdigit, text)), cells))
-    if found["."] and found[","]:
-        both = " and like ".join(found[sign][0][1][0] for sign in ".,")
-        cure = (
-            "Save the file with one decimal sign and without thousands separators, and give decimal='.' or decimal=','"
+        signs = {cell: [sign for sign in _NUMBER if _fits(cell, sign)] for cell in text if "." in cell or "," in cell}
+        own = {found[0]: cell for cell, found in reversed(signs.items()) if len(found) == 1}
+        sure = own | sure
+        for sign in doubtful.keys() - own.keys():
+            if cells := [cell for cell, found in signs.items() if len(found) == 2 and sign in cell]:
+                doubtful[sign].append((any(map(str.isdigit, text)), cells[0]))
+    if len(sure) == 2:
+        raise ValueError(
+            f"{where}: it has numbers like {sure['.']} and like {sure[',']}, so the decimal sign is unclear. Save the "
+            "file with one decimal sign, and give decimal='.' or decimal=','."
         )
-        raise ValueError(f"{where}: it has numbers like {both}, so the decimal sign is unclear. {cure}.")
-    sign = "," if found[","] else "."
-    doubtful = [(mixed, cells) for mixed, cells in found[sign] if all(map(_THOUSANDS.fullmatch, cells))]
-    for mixed, [cell, *_] in doubtful if sign == "," or separator != "," else ():
-        if mixed or len(doubtful) == len(found[sign]):
-            meanings = f"{cell[:-4]}.{cell[-3:]} or {cell[:-4]}{cell[-3:]}"
+    sign = next(iter(sure), "," if doubtful[","] and separator != "," else ".")
+    for has_whole, cell in doubtful[sign] if sign == "," or separator != "," else ():
+        if has_whole or not sure:
+            meanings = f"{cell.replace(sign, '.')} or {cell.replace(sign, '')}"
             raise ValueError(
                 f"{where}: the number {cell} may mean {meanings}; give decimal='.' or decimal=',' to say which decimal "
                 "sign the table uses."
@@ -272,18 +284,30 @@ def decimal_sign(where: Any, columns: Iterable[Iterable[Any]], separator: str) -
     return sign
 
 
+def _fits(cell: str, decimal: str) -> bool:
+    return bool(_NUMBER[decimal].fullmatch(cell) or _AMOUNT[decimal].fullmatch(cell))
+
+
+def is_amount(cell: Any) -> bool:
+    """Whether a cell is a number with either decimal sign, also with a unit or with separators between thousands."""
+    return is_number(cell) or (isinstance(cell, str) and any(_fits(cell.strip(), sign) for sign in _NUMBER))
+
+
 def may_be_whole(cell: str) -> bool:
     """Whether a number is whole, if a point or comma before its last three digits separates thousands."""
     return cell.lstrip("+-").isdigit() or bool(_THOUSANDS.fullmatch(cell))
 
 
-def amounts(texts: Sequence[str], decimal: str, *, is_stated: bool) -> list[float | None] | None:
+def amounts(
+    texts: Sequence[str], decimal: str, *, is_stated: bool, has_units: bool = True
+) -> list[float | None] | None:
     """Reads a column whose cells all have one unit, such as "$5" or "10%", or separators between thousands.
 
     Args:
       texts: the cells; "" is a missing value.
       decimal: the decimal sign.
-      is_stated: whether the user gave it; otherwise "1,200" has two meanings.
+      is_stated: whether the user gave it; otherwise "$1.200" may be a price of more than a thousand.
+      has_units: whether the cells may have a unit.
 
     Returns:
       The numbers, with 0.1 for "10%" as in a workbook; None if the column is no such one.
@@ -291,26 +315,21 @@ def amounts(texts: Sequence[str], decimal: str, *, is_stated: bool) -> list[floa
     >>> amounts(["$1,200.50", "", "-$3"], ".", is_stated=True), amounts(["$1", "€1"], ".", is_stated=True)
     ([1200.5, None, -3.0], None)
     """
-    between = "[," if decimal == "." else "[."
-    between += "'\u00a0\u202f]"
-    digits = (
-        rf"(?:[1-9]\d{{0,2}}(?:{between}\d{{3}})+|\d+)(?:[{decimal}]\d+)?"
-        if is_stated
-        else rf"\d+(?:[{decimal}]\d\d?)?"
-    )
-    pattern = re.compile(rf"([-+\u2212]?)([$€£¥]?)\s?({digits})\s?([%$€£¥]?)")
     found: list[float | None] = []
     units = set()
     for text in texts:
         value = None
         if text:
-            if not (parts := pattern.fullmatch(text)):
+            if not (parts := _AMOUNT[decimal].fullmatch(text)):
                 return None
             sign, before, size, after = parts.groups()
-            value = number(sign + re.sub(between, "", size), decimal)
+            is_price = before + after not in ("", "%")
+            if is_price and not is_stated and decimal in size and _THOUSANDS.fullmatch(size):
+                return None
+            value = number(sign + re.sub(_BETWEEN[decimal], "", size), decimal)
             units.add(before + after)
         found.append(value / 100 if value is not None and "%" in units else value)
-    return found if len(units) == 1 else None
+    return found if len(units) == 1 and (has_units or units == {""}) else None
 
 
 def is_number(cell: Any) -> bool:

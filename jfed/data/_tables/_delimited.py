@@ -48,8 +48,7 @@ def read(path: Path, encoding: str, asked: Asked, form: Format) -> Cells:
     dtypes = frame.dtypes.to_dict()
     odd = {i for i in numbers if dtypes[i].kind not in "iuf"}
     if (decimal, file.separator) != (".", ",") and form.decimal is None:
-        doubtful = [i for i in numbers if dtypes[i].kind == "f" and all(map(_cells.may_be_whole, numbers[i]))]
-        odd |= {i for i in doubtful if not all(map(str.isdigit, numbers[i])) or (frame[i] % 1 > 0).any()}
+        odd |= {i for i in numbers if dtypes[i].kind == "f" and all(map(_cells.may_be_whole, numbers[i]))}
     if odd:
         frame = parse(numbers.keys() - odd, decimal)
     parsed = [cells for i, cells in numbers.items() if i not in odd]

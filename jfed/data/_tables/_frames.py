@@ -61,14 +61,23 @@ def read(source: Any, asked: Asked, form: Format) -> Cells:
         return source
     if paths := _shards.paths_in(source):
         files = [file for path in paths for file in _shards.files_of(_files.located(path))]
+        separators: set[str] = set()
+
+        def of_shard(file: Path, wanted: Asked) -> Cells:
+            own = _of_file(file, wanted, form)
+            separators.add(own.separator)
+            if len(separators) > 1 and form.decimal is None:  # the others do not tell its decimal sign
+                _cells.decimal_sign(own.where, _written_numbers(own, wanted), own.separator)
+            return own
+
         try:
-            cells = _shards.read(files, asked, lambda file, wanted: _of_file(file, wanted, form))
+            cells = _shards.read(files, asked, of_shard)
         except MemoryError as error:
             raise ValueError(
                 f"{source!s:.300}: the table does not fit in memory. Use a file with fewer rows or columns."
             ) from error
     else:
-        _shards.warn_of_names(asked.caller, source)
+        _shards.refuse_names(asked.caller, source)
         cells = _of_object(source, asked, form)
     cells = _without_repeated_header(cells)
     decimal = form.decimal or _cells.decimal_sign(cells.where, _written_numbers(cells, asked), cells.separator)
@@ -313,7 +322,7 @@ def _written_numbers(cells: Cells, asked: Asked) -> Iterator[Iterable[Any]]:
             fix = "name the column in leave_out=" if may_be_left_out else "give each row a single value"
             place, found = _cells.distinct(cells, name, fix)
             counts = np.bincount(place + 1, minlength=len(found) + 1)[1:]
-            numbers = counts[[_cells.is_number(cell) for cell in found]].sum()
+            numbers = counts[[_cells.is_amount(cell) for cell in found]].sum()
             if 2 * numbers > counts[[cell not in missing for cell in found]].sum():
                 yield found
 

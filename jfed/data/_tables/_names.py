@@ -1,7 +1,8 @@
 """How tables and texts spell the names of classes and clients, and which names are probably mistakes."""
 
 import re
-from collections.abc import Collection, Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -65,6 +66,19 @@ def in_any_case(missing: Iterable[Any]) -> list[str]:
     return ["", *(one for mark in map(str, missing) for one in (mark, mark.lower(), mark.upper()))]
 
 
+def in_one_case(words: Sequence[str], counts: Iterable[int]) -> list[str]:
+    """Each word in its most frequent letter case. Codes of one or two letters stay, since Aa and AA are two genotypes.
+
+    >>> in_one_case(["ICU", "icu", "Aa", "AA"], [1, 2, 1, 1])
+    ['icu', 'icu', 'Aa', 'AA']
+    """
+    totals: Counter[str] = Counter()
+    for name, count in zip(words, counts, strict=True):
+        totals[name] += count
+    usual = {name.casefold(): name for name in sorted(totals, key=lambda name: (totals[name], name)) if len(name) > 2}
+    return [usual.get(name.casefold(), name) for name in words]
+
+
 def two_spellings(where: Any, column: str, names: Iterable[str]) -> str:
     """A message about the first two names that differ only as `_cells.folded` allows; "" if there are none."""
     spelled: dict[str, str] = {}
@@ -111,8 +125,21 @@ def are_no_categories(names: Collection[str], rows: int) -> bool:
     return 2 * len(names) > rows and not all(map(_DAY_OF_ANY_YEAR.fullmatch, names))
 
 
+def refuse_marks(where: Any, column: str, classes: Collection[str], fix: str) -> None:
+    """Refuses a class whose name probably stands for a missing label."""
+    if marks := _marks_among(classes):
+        raise ValueError(f"{where}: the column {column!r} has {min(marks)!r}, which may mean a missing value. {fix}.")
+
+
 def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> None:
-    """Warns of a class or client whose name probably stands for a missing value.
+    """Warns of a client or a split whose name probably stands for a missing value."""
+    if marks := _marks_among(names):
+        found = f"{where}: the column {column!r} has {min(marks)!r}, which may mean a missing value"
+        messages.warn(messages.DoubtfulData, f"{found} but is read as an ordinary one", fix)
+
+
+def _marks_among(names: Collection[str]) -> set[str]:
+    """The names that probably stand for a missing value.
 
     A dash is a name beside "+" or as one of two, and so is -1 on a scale such as -1, 0, 1.
     """
@@ -121,6 +148,4 @@ def warn_of_marks(where: Any, column: str, names: Collection[str], fix: str) -> 
         marks -= {*DASHES}
     if "-1" in names and "-2" not in names and (len(names) == 1 or not {*names} <= {"-1", "0", "1", "+1"}):
         marks.add("-1")
-    if marks:
-        found = f"{where}: the column {column!r} has {min(marks)!r}, which may mean a missing value"
-        messages.warn(messages.DoubtfulData, f"{found} but is read as an ordinary one", fix)
+    return marks

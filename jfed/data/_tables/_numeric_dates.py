@@ -45,7 +45,6 @@ class Reading(NamedTuple):
     times: np.ndarray  # [D], in any unit
     is_likely: bool = False  # whether it wins over plain numbers that have another order
     doubt: str = ""  # if it is likely, but not sure: what else the values may mean
-    allows_plain: bool = True  # whether, beside a doubt, the order of plain numbers may be the true one
 
 
 def reading_of(written: Sequence[str], plain: np.ndarray) -> Reading:
@@ -156,7 +155,7 @@ def _counted_after_point(years: Sequence[str], periods: Sequence[str], plain: np
         if (has_zeros and len({*map(len, periods)}) > 1) or largest <= _MONTHS or is_dense:
             tens = [] if has_zeros else [one for one in periods if 0 < 10 * int(one) <= largest]
             doubt = f"where .{tens[0]} may also stand for .{tens[0]}0" if tens else ""
-            yield reading._replace(is_likely=True, doubt=doubt, allows_plain=largest > _MONTHS)
+            yield reading._replace(is_likely=True, doubt=doubt)
         elif may_count and not _is_even(plain) and any(int(one) % _ROUND for one in periods):
             yield reading._replace(is_likely=len(periods) >= _SURE, doubt="or as a decimal year")
 
@@ -192,10 +191,9 @@ def _calendar(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:
     rivals = [one for one in fitting if not _have_one_order(fitting[one], times) and 1.5 * merit(one) > merit(best)]
     has_many = len(written) >= _MANY and (len(np.unique(plain // 10_000)) > 1 or _begin_months(times))
     is_likely = ("Y" in best or has_many) and not _is_more_even(plain, times)
-    allows_plain = any(_have_one_order(fitting[form], plain) for form in (best, *rivals))
     for form in (best, *rivals):
         others = [_CALENDARS[one] for one in (best, *rivals) if one != form]
-        yield Reading(_CALENDARS[form], fitting[form], is_likely, f"or as {others[0]}" if others else "", allows_plain)
+        yield Reading(_CALENDARS[form], fitting[form], is_likely, f"or as {others[0]}" if others else "")
 
 
 def _year_and_day(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:
@@ -273,7 +271,7 @@ def _unpadded(written: Sequence[str], plain: np.ndarray) -> Iterator[Reading]:
     year_first = _fields(rf"({_YEAR})\d{{2,4}}", written) if len({*map(len, written)}) > 1 else None
     if fields := year_first or _fields(rf"\d{{2,4}}({_YEAR})", written):
         years, is_likely = np.array([*map(int, fields[0])]), len(written) > 2 and not _is_even(plain)
-        yield Reading("a date", years, is_likely, "whose day and month cannot be told apart", np.ptp(years) == 0)
+        yield Reading("a date", years, is_likely, "whose day and month cannot be told apart")
 
 
 def _fields(pattern: str, written: Sequence[str]) -> list[list[str]] | None:

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from jfed import messages
 from jfed.data._tables import _cells, _encodings, _limits, _lines
 
 FIX = "add the missing quotation mark, or give quoted=False if quotation marks are ordinary characters in this file"
@@ -140,16 +139,13 @@ def is_quoted(file: TextFile, width: int) -> bool:
             doubtful = doubtful or row
     if doubtful is None or not _all_fit(plain.rows(), width):
         return True
-    joins_rows = _joins_rows(file, doubtful)
-    are_rows = joins_rows and has_tabs  # a text seldom holds tabs, but often commas
-    if joins_rows or has_tabs:
-        messages.warn(
-            messages.DoubtfulData,
-            f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines, which are read as "
-            f"{'a row each' if are_rows else 'one row'}",
-            "Give quoted=False if each line is a row, or quoted=True if the lines form one row",
+    if has_tabs or _joins_rows(file, doubtful):
+        raise ValueError(
+            f"{file.path}, line {doubtful.line}: quotation marks join {len(doubtful.lines)} lines, each of which "
+            "may also be a row. Give quoted=False if each line is a row, or quoted=True if the lines form one "
+            "row."
         )
-    return not are_rows
+    return True
 
 
 def _all_fit(rows: Iterable[Row], width: int) -> bool:

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate, messages
+from jfed import _validate
 from jfed.data._tables import _cells, _encodings, _limits, _lines
 from jfed.data._tables._cells import Asked, Cells, Format
 from jfed.data._texts import _messages
@@ -128,10 +128,9 @@ def _rows_in(where: Any, value: Any, asked: Asked, depth: int) -> list[Any]:
     lists = [key for key, one in value.items() if _lists_rows(one, asked)]
     if asked.count(value.keys() - lists) == len(asked.names):
         if lists and depth == _KEYS:
-            messages.warn(
-                messages.DoubtfulData,
-                f"{where}: the whole object is read as one row, although its key {lists[0]!r} contains a list of rows",
-                f"Give sheet={lists[0]!r} to read that list instead",
+            raise ValueError(
+                f"{where}: the whole object may be one row, but its key {lists[0]!r} contains a list of rows too. Give "
+                f"sheet={lists[0]!r} to read that list, or put the object into a list to read it as one row."
             )
         return [value]
     found = {key: rows for key, one in value.items() if (rows := _rows_in(where, one, asked, depth - 1))}

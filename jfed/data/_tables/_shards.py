@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _machine, _validate, messages
+from jfed import _machine, _validate
 from jfed._storage import _files
 from jfed.data._tables import _limits
 from jfed.data._tables._cells import Asked, Cells
@@ -26,13 +26,13 @@ def paths_in(source: Any) -> list[Any]:
     return list(source) if are_paths else []
 
 
-def warn_of_names(caller: str, source: Any) -> None:
-    """Warns of a list of texts that are probably the names of files in another folder."""
+def refuse_names(caller: str, source: Any) -> None:
+    """Refuses a list of texts that are probably the names of files in another folder."""
     if isinstance(source, list | tuple) and source and all(map(_is_file_name, source)):
-        found = (
-            f"{caller}: there are no files {_validate.shown(source)}, so these strings themselves are read as the data"
+        raise ValueError(
+            f"{caller}: there are no files {_validate.shown(source)}. Correct their paths, or give rows such as "
+            f"[{{'text': NAME}}] if these names are the texts."
         )
-        messages.warn(messages.DoubtfulData, found, "If you mean files, correct their paths")
 
 
 def _is_file_name(entry: Any) -> bool:

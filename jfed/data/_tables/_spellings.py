@@ -5,6 +5,7 @@ in its cells, and their names in the file's schema.
 """
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -30,9 +31,11 @@ def normal(word: str) -> str:
 
 
 def as_known(words: Sequence[str], known: Sequence[str]) -> list[str]:
-    """Some words, each as the first table writes it."""
-    exact, by_form = {*known}, {normal(word): word for word in known}
-    return [word if word in exact else by_form.get(normal(word), word) for word in words]
+    """Some words, each as the first table writes it, also if that is in another letter case."""
+    forms = Counter(_cells.folded(normal(word)) for word in known)
+    by_form = {form: word for word in known if forms[form := _cells.folded(normal(word))] == 1} | {"": ""}
+    exact = {*known}
+    return [word if word in exact else by_form.get(_cells.folded(normal(word)), word) for word in words]
 
 
 def declared_classes(cells: _cells.Cells, label: str) -> Numbered:

@@ -1,5 +1,6 @@
 """Orders the rows of a table by a column of times."""
 
+import re
 import warnings
 from typing import Any, Literal, NamedTuple
 
@@ -7,6 +8,21 @@ import numpy as np
 
 from jfed import messages
 from jfed.data._tables import _cells, _frames, _numeric_dates
+
+# What pandas cannot infer from one date: years of two digits, whether May is short or long, and 12 AM.
+_DAYS = [
+    *(sign.join(order) for sign in "/.-" for order in (["%d", "%m", "%y"], ["%m", "%d", "%y"], ["%y", "%m", "%d"])),
+    *(sign.join([*order, "%Y"]) for sign in "/.-" for order in (["%d", "%m"], ["%m", "%d"])),
+    *(
+        form.format(month=month, year=year)
+        for form in ("%d-{month}-{year}", "%d {month} {year}", "{month} %d, {year}", "{month}-{year}", "{month} {year}")
+        for month in ("%b", "%B")
+        for year in ("%y", "%Y")
+        if (form, year) != ("{month} {year}", "%y")  # May 24 is a day
+    ),
+    *("%Y-%m-%d", "%Y/%m/%d", "%d%b%Y", "%A, %B %d, %Y", "%a, %d %b %Y"),
+]
+_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 
 
 class Times(NamedTuple):
@@ -28,13 +44,12 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     week, and 9.30. 12.20 and 1220, for a month or week and its year, and 3112 are dates if the rows are in that order.
     Counters, Excel's serial days, Unix times and decimal years stay numbers.
 
-    A column with two readings is refused, as when a spreadsheet has turned 2020.10 into 2020.1. If the rows are already
-    in the order of plain numbers, and that order may be right, it is kept with a warning. A day and month without a
-    year, such as 3.10, is not recognised once it is stored as a float, nor are fewer than 12 shuffled and scattered
+    A column with two readings is refused, as when a spreadsheet has turned 2020.10 into 2020.1. A day and month without
+    a year, such as 3.10, is not recognised once it is stored as a float, nor are fewer than 12 shuffled and scattered
     weeks such as 2020.7.
 
-    Dates in other forms often rise in regular runs, one for each year or month. A warning says if the order would
-    interleave such runs of a client's rows. If that order is right, sort the rows by the column.
+    Dates in other forms often rise in regular runs, one for each year or month. An order that would interleave
+    such runs of a client's rows is refused. If that order is right, sort the rows by the column.
 
     Args:
       path: of the table.
@@ -56,8 +71,8 @@ def times_of(path: Any, column: str, owner: np.ndarray | None, *, are_series: bo
     times = pd.to_numeric(numbers, errors="coerce").to_numpy(float)
     plain = None
     if np.isnan(times[0]) or written.str.fullmatch(r"(19|20)\d\d[01]\d[0-3]\d").all():
-        dates = _dates(written)
-        times = (dates - pd.Timestamp(0, tz="UTC")).dt.total_seconds().to_numpy(float)
+        dates = _dates(written).dt.tz_localize(None).to_numpy()
+        times = (dates - np.datetime64(0, "s")) / np.timedelta64(1, "s")
     elif np.isfinite(times).all():
         plain, times = times, _of_numbers(cells, column, numbers, times, owner)
     if not np.isfinite(times).all():
@@ -100,10 +115,7 @@ def _of_numbers(cells: _cells.Cells, column: str, written: Any, plain: np.ndarra
         found = (
             f"{cells.where}: the column {column!r} has values like {different[-1]}, which can be read as {reading.name}"
         )
-        if not (reading.allows_plain and _numeric_dates.is_sorted(values)):
-            raise ValueError(f"{found}, {reading.doubt}. {fix}.")
-        messages.warn(messages.DoubtfulData, f"{found}, {reading.doubt}. The values are ordered as plain numbers", fix)
-        return plain
+        raise ValueError(f"{found}, {reading.doubt}. {fix}.")
     if reading.times is not values:
         messages.note(f"{cells.where}: the numbers in the time column {column!r} are read as {reading.name}.")
     lost = _numeric_dates.lost_octobers(plain, owner)
@@ -115,28 +127,35 @@ def _of_numbers(cells: _cells.Cells, column: str, written: Any, plain: np.ndarra
     rows = np.flatnonzero(owner == np.bincount(owner).argmax())
     rows = rows[np.sort(np.unique(plain[rows], return_index=True)[1])]  # the largest client's first with each value
     if _numeric_dates.has_interleaved_runs(plain[rows], times[rows]):
-        messages.warn(
-            messages.DoubtfulData,
-            f"{cells.where}: the column {column!r} rises and restarts in several regular runs, as dates in an unknown "
-            f"format do, so sorting its values as {reading.name} may put the rows in the wrong order",
-            f"{as_dates}. If the values are read correctly, sort the rows by this column to silence this warning",
+        raise ValueError(
+            f"{cells.where}: the column {column!r} rises and restarts in several regular runs, as dates in an "
+            f"unknown format do, so its order as {reading.name} may be wrong. {as_dates}, or sort the rows by this "
+            "column if that order is right."
         )
     return times
 
 
 def _dates(written: Any) -> Any:
-    """Dates in ISO 8601, or in the form of the first one if day and month cannot be swapped; else some are NaT."""
+    """Dates in ISO 8601, or in a form that fits all if no other form gives other dates; else some are NaT."""
     import pandas as pd
     from pandas.tseries.api import guess_datetime_format
 
-    iso = pd.to_datetime(written, format="ISO8601", utc=True, errors="coerce")
-    if iso.notna().any():
+    def read(cells: Any, form: str) -> Any:
+        return pd.to_datetime(cells, format=form, utc=True, errors="coerce")
+
+    written = written.astype(object).where(written.str.contains(r"\d", na=False))  # pandas reads "now" from the clock
+    iso = read(written, "ISO8601")
+    if iso.notna().any() or written.isna().all():
         return iso
+    first = written.dropna().iloc[:1]
     with warnings.catch_warnings(action="ignore", category=UserWarning):  # that one of the two orders does not fit
-        forms = {guess_datetime_format(str(written.iloc[0]), dayfirst=dayfirst) for dayfirst in (False, True)}
-    readings = [pd.to_datetime(written, format=form, utc=True, errors="coerce") for form in forms if form]
-    whole = [dates for dates in readings if dates.notna().all()]
-    return whole[0] if len(whole) == 1 else iso
+        guessed = [guess_datetime_format(first.item(), dayfirst=dayfirst) or "" for dayfirst in (False, True)]
+    forms = [form for form in guessed if form and not re.search("[AP]M|%H.*%p", form, re.IGNORECASE)]
+    forms += [day + clock for day in _DAYS for clock in _CLOCKS]
+    readings = [read(written, form) for form in dict.fromkeys(forms) if read(first, form).notna().all()]
+    best = max((dates.count() for dates in readings), default=0)
+    readings = [dates for dates in readings if dates.count() == best]
+    return readings[0] if readings and all((dates == readings[0]).sum() == best for dates in readings) else iso
 
 
 def _check_steps(cells: _cells.Cells, column: str, times: np.ndarray, owner: np.ndarray) -> None:

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from jfed.data._texts._templates import ChatTemplate, Messages, Span, Tools
-from jfed.messages import DoubtfulData, warn
 
 _QUESTION, _ANSWER = "\ufdd2", "\ufdd3"  # noncharacters, which no template writes
 _SAMPLE = [{"role": "user", "content": _QUESTION}, {"role": "assistant", "content": _ANSWER}] * 2
@@ -63,7 +62,7 @@ def _occurring(tokens: Sequence[str], text: str) -> list[str]:
 def locate(template: ChatTemplate, messages: Messages, tools: Tools, ends: tuple[str, ...]) -> tuple[str, list[Span]]:
     """The text of a conversation, and the span of each answer in it, with the one of `ends` that closes it."""
     text = template(messages, False, tools)
-    _warn_of_omissions(messages, text)
+    _refuse_omissions(messages, text)
     count = sum(message["role"] == "assistant" for message in messages)
     turns, headers = template.turns(messages, tools, text), _headers(template, tools is not None)
     looped = len(turns) == count and bool(headers)
@@ -81,23 +80,21 @@ def locate(template: ChatTemplate, messages: Messages, tools: Tools, ends: tuple
     return text, [_through_end(text, span, ends) for span in spans]
 
 
-def _warn_of_omissions(messages: Messages, text: str) -> None:
-    """Warns if the template passes over the system message or the tool calls, as some do without an error."""
+def _refuse_omissions(messages: Messages, text: str) -> None:
+    """Refuses a template that passes over the system message or the tool calls, as some do without an error."""
     opening = messages[0].get("content")
     words = opening.split() if messages[0]["role"] == "system" and isinstance(opening, str) else []
     if any(word.isalnum() and word not in text for word in words[:20]):
-        warn(
-            DoubtfulData,
-            "the chat template omits the system message, so the model never sees it",
-            "Put the system text into the first user message",
+        raise ValueError(
+            "the chat template omits the system message, so the model would never see it. Put the system text "
+            "into the first user message."
         )
     calls = [call for message in messages for call in message.get("tool_calls") or () if isinstance(call, Mapping)]
     function = calls[0].get("function", calls[0]) if calls else None
     if isinstance(function, Mapping) and str(function.get("name", "")) not in text:
-        warn(
-            DoubtfulData,
-            "the chat template omits tool calls, so the model never sees them",
-            "Write the tool calls as text into the content of the assistant's messages",
+        raise ValueError(
+            "the chat template omits tool calls, so the model would never see them. Write the tool calls as text "
+            "into the content of the assistant's messages."
         )
 
 

@@ -58,12 +58,16 @@ def read(cells: _cells.Cells, column: str, known: Known) -> tuple[np.ndarray, li
         stored_names = {"-1": ""} | {str(i): name for i, name in enumerate(stored)}
         names = {label: stored_names.get(name, name) for label, name in names.items()}
     labels = [names.get(label, "") for label in labels]
+    if not (known.classes or stored):
+        counts = Counter(labels)
+        usual = dict(zip(counts, _names.in_one_case(list(counts), counts.values()), strict=True))
+        labels = [usual[label] for label in labels]
     found = {*labels} - {""}
     classes = list(known.classes) or _of_model(cells.where, found, known.of_model) or stored
     if classes:
         number = _classes.matched(cells.where, found, classes) if known.is_like else _classes.numbers(found, classes)
     else:
-        _warn_of_classes(cells, column, labels)
+        _check_classes(cells, column, labels)
         classes = _classes.in_order(
             names if len(names) == len(found) else found
         )  # as written, unless 1 stands beside 1.0
@@ -113,13 +117,10 @@ def _scores(cells: _cells.Cells, column: str, labels: list[str], known: Known) -
     are_strings = not cells.separator and all(isinstance(cell, str) for cell in cells.frame[column].tolist())
     sign = _sign_of_classes(counts, are_strings)
     if sign and not known.are_scores and known.decimal is None:
-        found = f"{cells.where}: {column!r} is read as classes, not as regression scores, since it has {sign}"
-        messages.warn(
-            messages.DoubtfulData,
-            found,
-            "Give classes=1 if the values are scores, or else list the classes in classes=",
+        raise ValueError(
+            f"{cells.where}: {column!r} may be classes or regression scores, since it has fractions but {sign}. Give "
+            "classes=1 if the values are scores, or else list the classes in classes=."
         )
-        return None
     wrong = [bool(label) and value is None for label, value in zip(labels, values, strict=True)]
     if any(wrong):
         fix = (
@@ -175,59 +176,36 @@ def _of_model(where: Any, labels: set[str], classes: Sequence[str]) -> list[str]
         outputs = [str(i) for i in range(len(classes))]
         skips_a_class = labels <= {*outputs} and labels != {*outputs[: len(labels)]}
         return outputs if skips_a_class else []
-    messages.warn(
-        messages.DoubtfulData,
-        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, a label of the data, so the "
-        "pretrained head may not fit these labels",
-        "List the data's labels in classes=, in the order of the model's outputs, or in any order if you train a new "
-        "head",
+    raise ValueError(
+        f"{where}: the model's classes {list(classes)!r:.200} lack {others[0]!r:.60}, a label of the data. "
+        "List the data's labels in classes=, in the order of the model's outputs, or in any order if you "
+        "train a new head."
     )
-    return [*classes, *others] if len({*number.values()}) == len(classes) else []
 
 
-def _warn_of_classes(cells: _cells.Cells, column: str, labels: list[str]) -> None:
-    """Warns of labels that are probably no class of their own."""
-    found = {*labels} - {""}
+def _check_classes(cells: _cells.Cells, column: str, labels: list[str]) -> None:
+    """Refuses labels that are probably no class of their own, since no list of classes declares them."""
+    found, declare = {*labels} - {""}, "list all classes in classes="
     if message := _names.two_spellings(cells.where, column, found):
-        messages.warn(messages.DoubtfulData, message, "If they are different classes, list all classes in classes=")
-    _names.warn_of_marks(
-        cells.where,
-        column,
-        found,
-        "If it marks a missing label, add it to missing=. If it is a class, list all classes in classes=",
-    )
+        raise ValueError(f"{message}, or {declare}.")
+    _names.refuse_marks(cells.where, column, found, f"Add it to missing= if it is one, or else {declare}")
     words = {label for label in found if _cells.number(label, ".") is None and not _names.is_mark(label)}
     is_word = [label in words for label in labels]
+    if words and all(map(_CODE.fullmatch, words)):
+        return
     if 0 < 2 * sum(is_word) <= sum(map(bool, labels)):
-        fix = "Correct the label, add it to missing=, or list all classes in classes= if it is a class"
-        messages.warn(
-            messages.DoubtfulData,
-            f"{cells.describe(column, is_word)}, which is read as a class of its own, although the other labels are "
-            "mostly numbers",
-            fix,
+        fix = f"Correct the label, add it to missing=, or {declare} if it is a class"
+        raise cells.error(column, is_word, f", although the other labels are mostly numbers. {fix}.")
+    if 2 * sum(map(_cells.is_number, words)) > len(words):
+        raise ValueError(
+            f"{cells.where}: {column!r} has values such as {min(words)!r:.60}, which may be classes or numbers. Give "
+            f"decimal=',' if they are scores with a decimal comma, or else {declare}."
         )
-    elif 2 * sum(map(_cells.is_number, words)) > len(words):
-        fix = "Give decimal=',' if the values are scores with a decimal comma, or else list the classes in classes="
-        messages.warn(
-            messages.DoubtfulData,
-            f"{cells.where}: {column!r} is read as classes, although values such as {min(words)!r:.60} look like "
-            "numbers",
-            fix,
-        )
-    elif message := _names.no_plain_numbers(cells.where, column, words):
-        messages.warn(
-            messages.DoubtfulData,
-            message,
-            "The values are read as classes. If they are scores, save them as plain numbers; otherwise list the "
-            "classes in classes=",
-        )
-    elif lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
-        first = cells.describe(column, [label in lists for label in labels])
-        messages.warn(
-            messages.DoubtfulData,
-            f"{first}, which is read as one class, because multi-label texts are not supported",
-            "Give each row one label",
-        )
+    if message := _names.no_plain_numbers(cells.where, column, words):
+        raise ValueError(f"{message}. Save them as plain numbers if they are scores, or else {declare}.")
+    if lists := {label for label in words if re.fullmatch(r"\[[^,]*,.*\]", label)}:
+        fix = f"Give each row one label, or {declare} if each list is a class"
+        raise cells.error(column, [x in lists for x in labels], f", but multi-label texts are not supported. {fix}.")
 
 
 def _check_unknown(

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from jfed import _hub, _machine, _validate
-from jfed.messages import DoubtfulData, warn
 
 Messages = Sequence[Mapping[str, Any]]
 """A conversation: `[{"role": "user", "content": "..."}, ...]`."""
@@ -44,7 +43,7 @@ class ChatTemplate:
         return self._render(messages, answer_follows, tools, marked=False)
 
     def with_variables(self, variables: dict[str, Any]) -> "ChatTemplate":
-        """The same templates with further variables; it warns of one that none of them names."""
+        """The same templates with further variables; it refuses one that none of them names."""
         for name in variables:
             if name in ("messages", "tools", "add_generation_prompt"):
                 raise ValueError(
@@ -52,10 +51,9 @@ class ChatTemplate:
                     "variable. Leave out this variable."
                 )
             if name not in re.findall(r"\w+", " ".join(self.sources.values())):
-                warn(
-                    DoubtfulData,
-                    f"the chat template does not read {name!r}, so this variable has no effect",
-                    "Correct the variable's name, or leave it out",
+                raise ValueError(
+                    f"the chat template does not read {name!r}, so this variable would have no effect. Correct the "
+                    "variable's name, or leave it out."
                 )
         return dataclasses.replace(self, variables=self.variables | variables)
 

@@ -63,25 +63,25 @@ def _overlaps(target: Path, folders: Sequence[Path]) -> bool:
     return any(folder.is_relative_to(target) or target.is_relative_to(folder) for folder in folders)
 
 
-def warn_of_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> None:
-    """Warns of a file such as license.txt, which may be a client or a class, or a note about the data."""
+def refuse_notes(folder: Path, files: list[Path], classes: Sequence[str]) -> None:
+    """Refuses a file such as license.txt, which may be a client or a class, or a note about the data."""
     doubtful = {*_NOTES} - {*map(_cells.folded, classes)}
     for file in files:
         if len(file.parts) == 1 and file.stem.lower() in doubtful:
-            fix = "Move the file out of the folder if it only describes the data"
-            messages.warn(
-                messages.DoubtfulData,
-                f"{folder / file}: it is read as a text of the data set, although its name suggests documentation",
-                fix,
+            raise ValueError(
+                f"{folder / file}: it may be a text of the data set, but its name suggests documentation. Move the "
+                "file out of the folder if it only describes the data, or else rename it."
             )
 
 
-def warn_of_parts(folder: Path, files: list[Path]) -> None:
-    """Warns if a training and a test split would become two clients."""
+def refuse_parts(folder: Path, files: list[Path]) -> None:
+    """Refuses a training and a test split that would become two clients."""
     entries = {*map(_entry, files)}
     if any(map(_words.is_train, entries)) and (held_out := _words.maybe_held_out(entries)):
-        found = f"{folder}: {held_out[0]!r} is read as a client, but is named like a test split"
-        messages.warn(messages.DoubtfulData, found, "Read each split separately, by giving the folder of that split")
+        raise ValueError(
+            f"{folder}: {held_out[0]!r} would be a client, but is named like a test split. Give the folder of one "
+            "split, or rename it if it is a client."
+        )
 
 
 def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> list[Path]:
@@ -97,12 +97,10 @@ def with_a_class(folder: Path, files: list[Path], classes: Sequence[str]) -> lis
     kept = {_cells.folded(name) for name in subfolders} - {*_UNLABELLED} | {*map(_cells.folded, classes)}
     loose = [file for file in files if len(file.parts) == 1 and not classes and not _is_note(file, subfolders)]
     if loose:
-        found = (
-            f"{folder}: the files {[file.name for file in loose]!r:.200} lie outside the class subfolders, so they are "
-            "read as a class each"
+        raise ValueError(
+            f"{folder}: the files {[file.name for file in loose]!r:.200} lie outside the class subfolders, so each may "
+            "be a class or a stray file. List the classes that you want in classes=."
         )
-        messages.warn(messages.DoubtfulData, found, "List the classes that you want in classes=")
-    kept |= {_cells.folded(file.stem) for file in loose}
     left_out = {file.parts[0] for file in files if _cells.folded(_entry(file)) not in kept}
     if left_out and not classes:
         found = (

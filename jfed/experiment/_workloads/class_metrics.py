@@ -57,8 +57,11 @@ def _with_positive_class(name: str, metric: Metric, source: Data, y: Any) -> Met
     negative, positive = source.classes
     found = f"compare: {name} treats the label {positive} as the positive class, not the label {negative}"
     if [*map(_classes.spelling, source.classes)] in (["1", "-1"], ["1", "0"]):
-        messages.warn(messages.DoubtfulData, found, fix)
-    elif _classes.spelling(negative) == "1":
+        raise ValueError(
+            f"compare: the classes have the order {positive} after {negative}, so {name} would treat the label "
+            f"{positive} as the positive class. {fix}, as plain numbers."
+        )
+    if _classes.spelling(negative) == "1":
         messages.note(f"{found}.")
     return metric._replace(text=f"{metric.text} Class 1 is the label {positive!r}.")
 
@@ -67,10 +70,9 @@ def _with_background(name: str, metric: Metric, source: Data) -> Metric:
     if source.ignores_zero:
         text = f"{metric.text} Here 0 is ignored, so all classes count."
         return metric._replace(function=_OF_ALL_CLASSES[metric.function], text=text)
-    if source.classes[0] != "0":
-        messages.warn(
-            messages.DoubtfulData,
-            f"compare: the masks have no value 0, so {name} leaves out {source.classes[0]} as the background class",
-            "If no class is the background, give ignore=0, so that all classes count",
+    if source.classes[0] not in ("0", "#000000"):
+        raise ValueError(
+            f"compare: the masks have no value 0, so it is unclear which class {name} should leave out as the "
+            "background. If no class is the background, give ignore=0; otherwise give the background the value 0."
         )
     return metric

@@ -25,8 +25,8 @@ from jfed.graphs.clients import _in_store
 from jfed.graphs.partition import labels_of
 
 _PREPARED = (
-    "the saved model would contain statistics of the features of the training nodes without noise. Scale the graph's `x` "
-    "yourself, give standardise=False, and use no protocol that normalises features."
+    "the saved model would contain statistics of the features of the training nodes without noise. Scale the graph's "
+    "`x` yourself, give standardise=False, and use no protocol that normalises features."
 )
 _OF_DATA = ("train", "test", "validation", "partition", "num_clients", *STANDARDISE)
 _SHARE = 0.4  # of the nodes to test on, and to validate on

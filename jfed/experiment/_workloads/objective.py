@@ -99,9 +99,7 @@ def check_logits(request: Request, model: Any, train: Tree, task: Task) -> None:
             )
             give = "Build a model with" if isinstance(request.options["model"], str | None) else "Give the model"
             fix = f"{give} {label + 1} outputs, or remove the examples of such classes"
-            if name == "test" and _decides(name, request.values):
-                raise ValueError(f"{found}. {fix}.")
-            messages.warn(messages.DoubtfulData, f"{found}, so the metrics on this set are NaN", fix)
+            raise ValueError(f"{found}. {fix}.")
 
 
 def _new_classes(request: Request, train: Tree) -> dict[str, int]:

@@ -57,8 +57,8 @@ def read(table: Any, given: Sequence[str], ids: set[str], form: _cells.Format) -
     if not given:
         others = [name for name in header if name in unused and _cells.folded(name) not in _USUAL[-1]]
         if places := _named_places(others, ()):
-            found = f"{cells.where}: the columns {[others[i] for i in places]} may also be the two ends of the edges"
-            messages.warn(messages.DoubtfulData, f"{found}, but the columns {[first, second]} are used", _FIX)
+            found = f"{cells.where}: the columns {[others[i] for i in places]} may be the two ends of the edges"
+            raise ValueError(f"{found}, as may the columns {[first, second]}; {_FIX}.")
         has_header = first != "column 1"
         if unused and not has_header:
             _refuse_row_numbers(cells)

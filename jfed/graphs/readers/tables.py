@@ -110,7 +110,7 @@ def read_tables(
     frame = cells.frame[features + ([client] if client else [])].assign(**{_INDEX: "node"})
     read = table.read_table(cells._replace(frame=frame), label=_INDEX, client=client, **how)
     if len(ids) - 1 not in pairs:
-        _warn_of_totals(cells, ids[-1], read.examples["x"])
+        _refuse_totals(cells, ids[-1], read.examples["x"])
     y, classes = _labels(cells, label, task, how)
     return arrays.build(
         cells.where,
@@ -191,16 +191,11 @@ def _check_rivals(cells: _cells.Cells, chosen: str, columns: list[str], edges: _
             is_unique = len(_cells.distinct(cells, name, "")[1]) == len(column)
             if is_unique and not np.array_equal(_matched(cells, [name], edges)[2], pairs):
                 rivals.append(name)
-    if not rivals:
-        return
-    found = f"{cells.where}: each of the columns {[chosen, *rivals]!r:.200} may contain the ids of the nodes"
-    if not _ID.fullmatch(chosen) or any(_cells.folded(name).endswith("id") for name in rivals):
-        raise ValueError(f"{found}. Name the right one with node=.")
-    messages.warn(
-        messages.DoubtfulData,
-        f"{found}, and {chosen!r} is used because of its name",
-        "name the right column with node=",
-    )
+    if rivals:
+        raise ValueError(
+            f"{cells.where}: each of the columns {[chosen, *rivals]!r:.200} may contain the ids of the nodes. Name the "
+            "right one with node=."
+        )
 
 
 def _unique_ids(cells: _cells.Cells, name: str) -> list[str]:
@@ -228,15 +223,10 @@ def _feature_columns(cells: _cells.Cells, taken: set[str], words: list[str]) -> 
         else:
             features.append(name)
         if name not in words and column.dtype.kind not in "iufb" and _names_parts(_names.words(cells, name)):
-            found = (
-                f"{cells.where}: the column {name!r} is used as a feature, but its values look like the names of "
-                "splits, such as train and test"
-            )
-            messages.warn(
-                messages.DoubtfulData,
-                found,
-                f"give part={name!r} to use it as the split, or name it in leave_out= to drop it, or in words= to keep "
-                "it as a feature",
+            raise ValueError(
+                f"{cells.where}: the values of the column {name!r} look like the names of splits, such as train and "
+                f"test. Give part={name!r} to use it as the split, or name it in leave_out= to drop it, or in words= "
+                "to keep it as a feature."
             )
     _common.note_unused(cells.where, unused, "empty columns and columns that only name the nodes")
     return features
@@ -256,12 +246,12 @@ def _width(cells: _cells.Cells, name: str, words: list[str]) -> int:
     return count if 1 <= count <= _names.MOST_WORDS else 1  # `read_table` refuses more, and names their column
 
 
-def _warn_of_totals(cells: _cells.Cells, last_id: str, x: np.ndarray) -> None:
-    """Warns if the last node, which has no edges, is named like a row of totals or sums up the others."""
+def _refuse_totals(cells: _cells.Cells, last_id: str, x: np.ndarray) -> None:
+    """Refuses a last node without edges that is named like a row of totals or sums up the others."""
     is_sum = len(x) > 3 and x[-1].any() and np.allclose(x[-1], x[:-1].sum(axis=0, dtype=float))
     if is_sum or _cells.folded(last_id) in ("total", "totals", "grand total", "sum"):
         found = f"{cells.place(-1)}: this node has no edges, and looks like a row of totals"
-        messages.warn(messages.DoubtfulData, found, "delete the row if it is not a node")
+        raise ValueError(f"{found}. Delete the row, or move it up if it is a node.")
 
 
 def _is_given(written: list[str], missing: Sequence[Any]) -> np.ndarray:
@@ -294,13 +284,10 @@ def _labels(cells: _cells.Cells, label: str, task: str | None, how: dict[str, An
                 "classes or regression targets. Give task='classification' or task='regression'."
             )
         if task is None and len(classes) > 2 and classes[0] == "-1":
-            fix = "add '-1' to missing= if it marks unlabelled nodes, or give task='classification' if it is a class"
-            messages.warn(
-                messages.DoubtfulData,
-                f"{cells.where}: -1 in the column {label!r} is read as a class, but may mean that a node has no label",
-                fix,
+            raise ValueError(
+                f"{cells.where}: -1 in the column {label!r} may be a class, or mean that a node has no label. Add '-1' "
+                "to missing= if it marks unlabelled nodes, or give task='classification' if it is a class."
             )
-        _names.warn_of_marks(cells.where, label, classes, "if it marks unlabelled nodes, add it to missing=")
     meaning = f"{len(classes)} classes, {classes!r:.100}" if classes else "regression targets"
     messages.note(
         f"{cells.where}: the label column {label!r} has {meaning}. {is_given.sum():,} of {len(y):,} nodes are labelled."

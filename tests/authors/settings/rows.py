@@ -271,7 +271,6 @@ NOISE = [
         NIID_BENCH,
         "0.1",
         draws.feature_noise(functools.partial(shift.noise, sigma=0.1)),
-        differs="STANDARD DEVIATION",
     ),
     Random(
         "data.changes.noise",

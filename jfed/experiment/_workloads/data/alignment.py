@@ -1,7 +1,7 @@
 """Applies an encoding to other data: columns and classes are matched by their names, and never by their places.
 
 This serves every test and validation set, and the data of a run that starts from a kept model. Data that have the
-encoding already stay the objects that they are. Only what has no name in common with it is taken by position.
+encoding already stay the objects that they are. Only columns without names are taken by position.
 
 Notation: E examples, F features.
 """
@@ -47,7 +47,7 @@ def recoded(where: str, table: "Table", rules: "Rules | None") -> "Table":
     if rules is None or own is None or "x" not in table.examples or "x" not in rules.parties:
         return table
     wanted = own._replace(parties=rules.parties, columns=rules.columns, gaps=rules.gaps)
-    if wanted == own or _are_renamed(where, table.names["x"], encoding.features_of(rules)):
+    if wanted == own or _are_by_place(table.names["x"], encoding.features_of(rules)):
         return table
     _check_columns(where, own.parties["x"], rules.parties["x"])
     x = _encoded(where, _decoding.features(where, table), wanted)
@@ -72,7 +72,7 @@ def inputs(where: str, examples: Any, rules: "Rules | None") -> Any:
     categories = {column: words for column, words in rules.columns.items() if isinstance(words, list)}
     dummies = {f"{column}_{word}": f"{column}={word}" for column, words in categories.items() for word in words}
     names = [name if name in wanted else dummies.get(name, name) for name in own]
-    if frames.are_numbers(frame) and (names == wanted or _are_renamed(where, names, wanted)):
+    if frames.are_numbers(frame) and (names == wanted or _are_by_place(names, wanted)):
         return examples
     if {*names} & {*wanted} - {*rules.columns}:
         _check_columns(where, names, wanted)
@@ -88,7 +88,7 @@ def like_arrays(where: str, part: Any, train: Any) -> Any:
         return part
     own, x = frames.columns(examples) or remembered(part, "x"), examples.get("x")
     changed = {}
-    if own and own != wanted and {*own} & {*wanted} and not _are_renamed(where, own, wanted):
+    if own and own != wanted and {*own} & {*wanted} and not _are_by_place(own, wanted):
         _check_columns(where, own, wanted)
         changed["x"] = np.asarray(frames.numbers(x))[:, [own.index(name) for name in wanted]]
     classes, own_classes = remembered(train, "y"), remembered(part, "y")
@@ -159,7 +159,7 @@ def further(where: str, part: Any, rules: "Rules | None", *, has_table: bool, **
 
 
 def placed(own: Sequence[str], kept: Sequence[str]) -> list[str]:
-    """The classes of data for a kept model: each keeps its logit, and new ones take those of absent classes."""
+    """The classes of data for a kept model: each keeps its logit, and if all are new they take the first logits."""
     if not kept or not own:
         return list(own)
     number = _classes.numbers(own, kept)
@@ -171,15 +171,15 @@ def placed(own: Sequence[str], kept: Sequence[str]) -> list[str]:
             "classes."
         )
     if new:
-        what = f"{OF_START}: the new class {new[0]!r} takes the logit of the model's class {kept[free[0]]!r}"
         if number:
-            messages.warn(
-                messages.DoubtfulData,
-                what,
-                "If both labels mean the same class, spell the label as the saved model does",
+            raise ValueError(
+                f"{OF_START}: the labels have the new class {new[0]!r}, and lack the model's class {kept[free[0]]!r}. "
+                "Spell the label as the model's class whose logit it is to take, or remove its examples."
             )
-        else:
-            messages.note(f"{what}, since the saved model knows none of the classes in the data.")
+        messages.note(
+            f"{OF_START}: the new class {new[0]!r} takes the logit of the model's class {kept[free[0]]!r}, since the "
+            "saved model knows none of the classes in the data."
+        )
     by_place = {place: name for name, place in (number | dict(zip(new, free, strict=False))).items()}
     return [by_place.get(place, name) for place, name in enumerate(kept)]
 
@@ -230,22 +230,13 @@ def with_prior(whole: Data, prior: encoding.Prior) -> Data:
     return with_classes(whole, placed(whole.classes, kept)) if whole.classes else whole._replace(declared_classes=kept)
 
 
-def _are_renamed(where: str, own: Sequence[str], wanted: Sequence[str]) -> bool:
-    """Whether features differ only in names that the other side lacks; they then count by their places, as it says."""
-    are_numbered = all(name.isdecimal() for name in (*own, *wanted)) and len(own) == len(wanted)
-    if are_numbered and {*own} != {*wanted} and all(list(x) == sorted(x, key=int) for x in (own, wanted)):
-        return True  # by pandas, in frames without a header
-    pairs = [(a, b) for a, b in zip(own, wanted, strict=False) if a != b]
-    if not pairs or len(own) != len(wanted) or any(a in wanted or b in own for a, b in pairs):
+def _are_by_place(own: Sequence[str], wanted: Sequence[str]) -> bool:
+    """Whether one side has only the numbers that pandas gives to columns without a header."""
+    if len(own) != len(wanted) or {*own} == {*wanted}:
         return False
-    if any(a.partition("=")[0] == b.partition("=")[0] or b.endswith(" missing") for a, b in pairs):
-        return False  # other categories or missing values of the same columns
-    if all(list(names) != [*map(str, range(len(own)))] for names in (own, wanted)):
-        found = f"{where}: the column {pairs[0][1]!r} is missing, so {pairs[0][0]!r} at its position is used instead"
-        messages.warn(
-            messages.DoubtfulData, found, "Give the columns the names and meanings that the model was trained with"
-        )
-    return True
+    if all(name.isdecimal() for name in (*own, *wanted)):
+        return all(list(names) == sorted(names, key=int) for names in (own, wanted))
+    return {*own}.isdisjoint(wanted) and [*map(str, range(len(own)))] in (list(own), list(wanted))
 
 
 def _check_columns(where: str, own: Sequence[str], wanted: Sequence[str]) -> None:

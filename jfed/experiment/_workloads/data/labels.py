@@ -6,8 +6,7 @@ Arrays keep even their words and signs if the user or the method gives a `loss`,
 labels of arrays beside a table are class numbers if all can be these, and else labels; text is always a label. Integers
 in arrays are a regression if the `metric` is that of a regression, which then refuses -100.
 
-If `train` is a function, seed 0 decides the classes. A class that only a further set of `tests=` has is no class; the
-metrics of that set are NaN, with a warning.
+If `train` is a function, seed 0 decides the classes. A class that only a further set of `tests=` has is refused.
 
 Notation: E examples.
 """
@@ -85,11 +84,10 @@ def of_table(table: "Table", test: Any, *, is_declared: bool) -> tuple[Tree, Any
     if not table.classes:
         _note_numbers(classes)
     if len(classes) > 3 and classes == [*map(str, range(-1, len(classes) - 1))] and not (table.classes or is_declared):
-        messages.warn(
-            messages.DoubtfulData,
-            f"compare(train): the label -1 is treated as a class, like the labels 0 to {classes[-1]}, but it may mean "
-            "a missing value",
-            "If -1 marks unlabelled rows, replace it by -100; if it is a class, give task='classification'",
+        raise ValueError(
+            f"compare(train): the label -1 stands beside the classes 0 to {classes[-1]}, so it may be a class or "
+            "mean a missing value. If -1 marks unlabelled rows, replace it by -100; if it is a class, give "
+            "task='classification'."
         )
     if is_table:
         test = test._replace(examples=_renumbered(test.examples, number, test.classes))
@@ -177,7 +175,7 @@ def _of_arrays(request: "Request", train: Tree, parts: Mapping[str, Tree]) -> tu
     if y.dtype.kind not in "iu" and (not needs_integers or "-1" in names):
         return {}, []
     of_parts = {name: _names_in(leaf(part)) for name, part in parts.items() if leaf(part).ndim == 1}
-    _classes.warn_of_minus_one("compare(train)", [names, *of_parts.values()])
+    _classes.refuse_minus_one("compare(train)", [names, *of_parts.values()])
     _report_amounts(request, [name for name in names if name and int(name) >= 0], len(y))
     return {
         name: _as_integers(f"compare({name})", every[name], own, names)
@@ -254,19 +252,17 @@ def _as_integers(where: str, part: Tree, own: Sequence[str], of_train: Sequence[
 def _report_amounts(request: "Request", labels: Sequence[str], count: int) -> None:
     """Reports sorted integer labels that hardly repeat, since they may be the targets of a regression.
 
-    This is a note if the user has chosen a model or a metric, and else a warning.
+    This is a note if the user has chosen a model or a metric, and else an error.
     """
     if len(labels) <= max(_classes.MOST, count / 4) or int(labels[-1]) <= 2 * len(labels):
         return
-    found = (
-        f"compare(train): the {count:,} labels have {len(labels):,} different values up to {labels[-1]}, and each "
-        "value is treated as a class"
-    )
+    found = f"compare(train): the {count:,} labels have {len(labels):,} different values up to {labels[-1]}"
     fix = "Give metric='rmse' if the labels are the targets of a regression"
     if request.options.get("model") is None and request.metric is None and not request.named_metrics:
-        messages.warn(messages.DoubtfulData, found, f"{fix}, or metric='accuracy' if they are classes")
-    else:
-        messages.note(f"{found}. {fix}.")
+        raise ValueError(
+            f"{found}, so they may be classes or amounts. {fix}, or metric='accuracy' if they are classes."
+        )
+    messages.note(f"{found}, and each value is treated as a class. {fix}.")
 
 
 def _all_like(
@@ -312,13 +308,12 @@ def _like(name: str, part: Any, classes: list[str], *, has_labels: bool) -> tupl
 
 
 def _check_numbers(where: str, y: Any, classes: Sequence[str]) -> None:
-    """Warns of a class number beyond the classes that the training set names."""
+    """Refuses a class number beyond the classes that the training set names."""
     if classes and len(y) and (largest := np.max(y)) >= len(classes):
-        messages.warn(
-            messages.DoubtfulData,
+        raise ValueError(
             f"{where}: these data have the class number {largest}, but the training classes "
-            f"{_validate.shown(list(classes))} are numbered 0 to {len(classes) - 1}",
-            "Number the classes from 0 in that order, or give the labels as text",
+            f"{_validate.shown(list(classes))} are numbered 0 to {len(classes) - 1}. Number the classes from 0 in "
+            "that order, or give the labels as text."
         )
 
 
@@ -330,11 +325,9 @@ def _report_numbers(where: str, values: set[str], number: Mapping[str, int]) -> 
             "counted from 0."
         )
     elif any(int(value) != number[value] for value in values):
-        messages.warn(
-            messages.DoubtfulData,
-            f"{where}: the values {_validate.shown(_classes.in_order(values))} are read as class indices from 0, but "
-            "the training set also has them as labels of other classes",
-            "If the values are labels, give them as text, as in y.astype(str)",
+        raise ValueError(
+            f"{where}: the values {_validate.shown(_classes.in_order(values))} may be class indices from 0, or the "
+            "labels of other classes. Give the labels as text, as in y.astype(str) if the values are labels."
         )
 
 

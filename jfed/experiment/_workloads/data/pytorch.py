@@ -106,9 +106,9 @@ def _converted(module: Any, shape: Sequence[int], dtype: str, outputs: int, *, h
 def parts(train: Any, test: Any) -> tuple[Any, Any]:
     """Reads the training and the test set as `examples` does, and checks that they number their classes alike."""
     if is_dataset(train) and is_dataset(test):
-        from jfed.data.pytorch import warn_of_classes
+        from jfed.data.pytorch import check_classes
 
-        warn_of_classes("compare(test)", [one[0] if type(one) in (list, tuple) else one for one in (train, test)])
+        check_classes("compare(test)", [one[0] if type(one) in (list, tuple) else one for one in (train, test)])
     return examples(train), examples(test)
 
 

@@ -57,18 +57,16 @@ def listed(source: Any) -> Any:
     return _splits.as_text(source) if has_suffixes else source
 
 
-def warn_of_shards(sources: Sequence[Any]) -> None:
-    """Warns if the data of several settings look like the shards of one corpus, as after a shell has expanded them."""
+def refuse_shards(sources: Sequence[Any]) -> None:
+    """Refuses data of several settings that look like the shards of one corpus, as after a shell has expanded them."""
     paths = [Path(one) for one in sources if isinstance(one, str | os.PathLike)]
     for_training = [path for path in paths if _splits.split_of(Path(path.name)) in (None, "train")]
     if _splits.are_shards(for_training) and paths[0].name.lower().endswith(ENDINGS):
         start = os.path.commonprefix(list(map(str, for_training))).rstrip("0123456789")
-        messages.warn(
-            messages.DoubtfulData,
-            f"compare: the {len(paths)} files look like the shards of one corpus, but each file is treated as a "
-            "separate data set and trains its own model",
-            f"To train one model on all files, give their folder, or the pattern '{start}*{paths[0].suffix}' in "
-            "quotation marks",
+        raise ValueError(
+            f"compare: the {len(paths)} files look like the shards of one corpus, but each would train its own "
+            f"model. Give their folder or the pattern '{start}*{paths[0].suffix}' in quotation marks, or compare "
+            "each file in a call of its own."
         )
 
 
@@ -90,7 +88,7 @@ def read(options: Values, models: Sequence[Any]) -> Data:
         "compare", "test_tokens", tokens, "give the largest number of tokens that an evaluation reads"
     )
     prior = options.get("prior", Prior())
-    name, tokenizer = _tokenizer(options.get("tokenizer"), models, resumes=prior.begun is not None)
+    name, tokenizer = _tokenizer(options.get("tokenizer"), models)
     given: Values = {key: str(options[key]) for key in ("text", "client", "token_dtype", "encoding") if key in options}
     given |= {"tokenizer": tokenizer, "separator": _separator(options.get("join_rows"))}
     splits, kept = _splits.Splits(()), prior.kept.characters
@@ -188,7 +186,7 @@ def _separator(join_rows: Any) -> str | None:
     return str(join_rows).replace("\\n", "\n")
 
 
-def _tokenizer(given: Any, models: Sequence[Any], *, resumes: bool) -> tuple[str, Any]:
+def _tokenizer(given: Any, models: Sequence[Any]) -> tuple[str, Any]:
     """The name of the tokenizer, and what the reader takes for it; by default that of the pretrained models."""
     of_models = sorted(set(filter(None, map(pretrained.tokenizer_of, models))))
     if given is None and len(of_models) > 1:
@@ -213,26 +211,27 @@ def _tokenizer(given: Any, models: Sequence[Any], *, resumes: bool) -> tuple[str
         return str(given), str(given)
     tokenizer = data.tokenizer(str(given))
     for source in sorted({pretrained.source_of(model) for model in models if pretrained.is_name(model)} - {str(given)}):
-        _check_tokens(str(given), tokenizer, source, resumes=resumes)
+        _check_tokens(str(given), tokenizer, source)
     return str(given), tokenizer
 
 
-def _check_tokens(name: str, tokenizer: Any, source: str, *, resumes: bool) -> None:
-    """Refuses a tokenizer that has other numbers for most tokens of a pretrained model's own, unless runs resume.
+def _check_tokens(name: str, tokenizer: Any, source: str) -> None:
+    """Refuses a tokenizer that has other numbers for ordinary tokens of a pretrained model's own.
 
     Those of a base and a chat model often differ in a few special tokens, which get a warning.
     """
     try:
-        own = data.tokenizer(source).inner.get_vocab()
+        inner = data.tokenizer(source).inner
     except ValueError:  # it has none, so that one must be given
         return
-    others = len(own.items() - tokenizer.inner.get_vocab().items())
+    own = inner.get_vocab()
+    others = {number for _, number in own.items() - tokenizer.inner.get_vocab().items()}
     what = (
-        f"compare(tokenizer={name}): {source} was trained with other token ids than this tokenizer's for {others:,} of "
-        f"its {len(own):,} tokens"
+        f"compare(tokenizer={name}): {source} was trained with other token ids than this tokenizer's for "
+        f"{len(others):,} of its {len(own):,} tokens"
     )
     fix = "Leave out the tokenizer, so that the model uses its own"
-    if 2 * others > len(own) and not resumes:
+    if others - inner.get_added_tokens_decoder().keys():
         raise ValueError(f"{what}. {fix}.")
     if others:
         messages.warn(messages.DoubtfulModel, what, fix)
