@@ -28,12 +28,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _offload, _validate, messages
+from jfed import _offload, _validate
 from jfed import tree as trees
 from jfed._checkpoints import additions, by_orbax, shards, steps, workers
 from jfed._distributed import _processes
 from jfed._offload import saving
 from jfed._storage import _files, _snapshots
+from jfed._training import _chacha20
 from jfed.core import Tree
 
 _FORMAT = 1
@@ -377,13 +378,10 @@ def _own_pieces(body: dict[str, Any]) -> list[shards.Piece]:
     if by_process["processes"] == _processes.count():
         return shards.for_this_process(pieces, by_process["arrays"])
     name = body["leaves"][int(by_process["arrays"][0])]["path"] or "the tree"
-    messages.warn(
-        messages.DoubtfulTraining,
+    raise ValueError(
         f"restore: {name} differed between the {by_process['processes']} processes that saved it, but the number of "
-        "processes has changed, so every process now gets the value of process 0",
-        f"Resume with {by_process['processes']} processes to restore the value of each",
+        f"processes has changed. Restore it with {by_process['processes']} processes, which each get their own value."
     )
-    return pieces
 
 
 def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
@@ -407,7 +405,7 @@ def _place(array: np.ndarray | jax.Array, impl: str | None, like: Any) -> Any:
 
 
 def _key(array: jax.Array, impl: str | None) -> jax.Array:
-    return array if impl is None else jax.random.wrap_key_data(array, impl=impl)
+    return array if impl is None else jax.random.wrap_key_data(array, impl=_chacha20.generator_named(impl))
 
 
 def _weak(array: jax.Array, sharding: Any) -> jax.Array:

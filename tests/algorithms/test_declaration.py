@@ -111,12 +111,11 @@ def test_devices_compute_all_gradients_and_complete_fewer_steps_by_a_deadline():
     assert metrics_of(hurried, names=["steps"]) == [2]
 
 
-@pytest.mark.filterwarnings("ignore:.*it hides")
 def test_a_users_own_algorithm_has_one_gradient_a_step_unless_its_metrics_count_them():
     def own(method):
         return core.Algorithm(method.init, lambda *given: method.round(*given), method.params)
 
-    assert seconds_of(own(algorithms.ditto(SGD, strength=0.1, **ALL))) == 6
+    assert seconds_of(own(algorithms.fedavg(SGD, client_map=vectorised()))) == 6
     adiana = methods.make("adiana", vectorised())
     assert seconds_of(own(adiana)) == seconds_of(adiana) == 6 * 2
 
@@ -213,9 +212,9 @@ def test_no_other_server_tracks_the_clients_states():
 
 
 @pytest.mark.parametrize("name", ["ccvr", "fedgcn", "splitfed_v1", "afl"])
-def test_a_message_outside_a_secure_sum_is_reported(name):
+def test_a_message_outside_a_secure_sum_is_refused(name):
     work, make = METHODS[name]
-    with pytest.warns(messages.NoPrivacyGuarantee, match=f"{name}.*outside the secure sum"):
+    with pytest.raises(ValueError, match=f"{name}.*outside the secure sum"):
         jax.eval_shape(make(work, summed_as=privacy.secure_sum()).init, PARAMS)
 
 
@@ -225,11 +224,10 @@ def test_a_message_that_the_model_does_not_need_is_not_reported():
 
 
 @pytest.mark.parametrize("name", cases("splitfed_v1", further=["fedgcn"]))
-def test_a_message_without_noise_is_reported_and_no_epsilon_is_claimed(name):
+def test_a_message_without_noise_is_refused(name):
     work, make = METHODS[name]
-    with pytest.warns(messages.NoPrivacyGuarantee, match=f"{name}.*no epsilon holds"):
-        method = make(work, summed_as=NOISE, client_map=vectorised())
-    assert metrics_of(method, names=["noise"]) == [0]
+    with pytest.raises(ValueError, match=f"{name}.*which the DP noise does not cover"):
+        make(work, summed_as=NOISE, client_map=vectorised())
 
 
 def test_noise_for_clients_is_refused_if_the_tested_model_is_made_without_it():

@@ -79,9 +79,9 @@ def test_masked_and_packed_codes_take_the_fewest_bits_and_give_the_same_model(co
 def test_the_grid_follows_the_updates_and_the_mean_is_unbiased_with_the_variance_of_its_step():
     updates, sizes = 3 * np.random.default_rng(0).uniform(-1, 1, (8, 400)), np.arange(8) % 2 + 1
     steps, _, state = rounds_of(clients_with(updates, sizes), 44, uplink=compress.quantize(4), summed_as=secure())
-    assert np.abs(updates).max() <= state.aggregator[0] <= np.sqrt(2) * np.abs(updates).max()
+    assert np.abs(updates).max() <= state.aggregator.of_grid[0] <= np.sqrt(2) * np.abs(updates).max()
     errors = steps[4:] - np.average(updates, 0, sizes)
-    deviation = 2 * state.aggregator[0] / 9 * np.sqrt(8 / 6) / sizes.sum()  # the weight 2 has 1 + 8 levels
+    deviation = 2 * state.aggregator.of_grid[0] / 9 * np.sqrt(8 / 6) / sizes.sum()  # the weight 2 has 1 + 8 levels
     assert 0.95 < errors.std() / deviation < 1.05
     assert 0.85 < errors.mean(0).std() * np.sqrt(40) / deviation < 1.15
 
@@ -136,6 +136,28 @@ def test_all_numbers_beyond_the_grid_are_counted_until_it_has_grown():
     _, logs, _ = rounds_of(clients_with(updates, [1, 2, 3, 9]), 2, uplink=compress.quantize(8), summed_as=secure())
     assert logs[0]["saturated"] == logs[0]["beyond_grid"] == np.sum(np.abs(updates) > 2.0**-7) > 0
     assert logs[1]["saturated"] == 0
+
+
+@pytest.mark.parametrize("masks", cases(False, further=[True]))
+def test_the_range_of_plain_numbers_widens_after_a_round_that_exceeds_it(masks):
+    updates, sizes = 100 * normal(4, 50), [1, 2, 3, 4]
+    steps, logs, _ = rounds_of(clients_with(updates, sizes), 3, summed_as=secure(masks=masks))
+    assert [(int(log["widened"]), bool(log["saturated"])) for log in logs] == [(1, True), (0, False), (0, False)]
+    np.testing.assert_allclose(steps[1:], [np.average(updates, 0, sizes)] * 2, atol=1e-4)
+
+
+def test_the_control_variates_of_scaffold_stay_those_of_its_server_beyond_the_range():
+    method = algorithms.scaffold(SGD, num_clients=4, summed_as=secure(), client_map=clients.lanes(1))
+    cohort, state = clients_with(1e3 * normal(4, 5)), method.init(jnp.zeros(5))
+    one_round = jax.jit(method.round)
+    for t in range(60):
+        state, _ = one_round(state, cohort, jax.random.key(t))
+    np.testing.assert_allclose(method.params(state), cohort.examples.mean(0), atol=0.1)
+
+
+def test_by_default_the_sum_of_two_updates_is_refused():
+    with pytest.raises(ValueError, match=r"fewest=3.*at most 2 updates"):
+        rounds_of(clients_with(normal(2, 4)), 1, summed_as=privacy.secure_aggregation())
 
 
 @pytest.mark.parametrize("words", cases("random_k:0.25", further=["rotate+random_k:0.5"]))
@@ -280,7 +302,7 @@ def test_statistics_counts_and_scalars_may_be_far_larger_than_an_update(masks):
     rows = summed_as.prepare(summed_as.init(summand), shared, cohort)
     codes = [summed_as.encode(summand, shared, *tree.take((cohort, rows), jnp.int32(i))) for i in range(3)]
     total, _, metrics = summed_as.decode(
-        optax.tree.add(optax.tree.add(*codes[:2]), codes[2]), jnp.zeros(0), shared, cohort, rows
+        optax.tree.add(optax.tree.add(*codes[:2]), codes[2]), summed_as.init(summand), shared, cohort, rows
     )
     chex.assert_trees_all_close(total, optax.tree.scale(3, message), rtol=1e-5)
     assert metrics["saturated"] == 0

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
-from jfed import aggregate, algorithms, availability, messages, privacy, sampling
-from jfed._training import _declaration, _exchanges, _influence
+from jfed import aggregate, algorithms, availability, privacy, sampling
+from jfed._training import _declaration, _exchanges
 from jfed.algorithms._work import equally_weighted
 from jfed.core import Algorithm, Cohort, Sampler, Tree
 from jfed.experiment import _by_name
@@ -38,14 +38,14 @@ def _with_equal_weights(cell: "Cell", values: Values) -> Changes:
     """Lets all clients count the same, if the option or else the protocol says so."""
     of_protocol = cell.following is not None and cell.following.protocol.equal_weights
     if cell.equal_weights is False:
-        return Changes(algorithm=lambda algorithm, _: _warning_of_equal_weights(cell, algorithm))
+        return Changes(algorithm=lambda algorithm, _: _weighed_by_sizes(cell, algorithm))
     if not (cell.equal_weights or of_protocol):
         return Changes()
     return Changes(algorithm=lambda algorithm, _: equally_weighted(algorithm, once=False))
 
 
-def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
-    """Warns if the cell's clients count the same although the option says otherwise."""
+def _weighed_by_sizes(cell: "Cell", algorithm: Algorithm) -> Algorithm:
+    """Refuses a method if the cell's clients count the same although the option says otherwise."""
     if _declaration.of(algorithm).weighs_equally:
         cause, fix = (
             f"{cell.label} never weighs its clients by their sizes, so the option has no effect on it",
@@ -63,8 +63,7 @@ def _warning_of_equal_weights(cell: "Cell", algorithm: Algorithm) -> Algorithm:
         )
     else:
         return algorithm
-    messages.warn(messages.DoubtfulComparison, f"compare(equal_weights=False): {cause}", fix)
-    return algorithm
+    raise ValueError(f"compare(equal_weights=False): {cause}. {fix}")
 
 
 def _with_downlink(cell: "Cell", values: Values) -> Changes:
@@ -109,15 +108,14 @@ def _with_secure_sum(cell: "Cell", values: Values) -> Changes:
 def _with_privacy(cell: "Cell", values: Values) -> Changes:
     """Gives the method the parts that are calibrated for the cell's budget, and declares its guarantee."""
     if cell.private is None:
-        is_void = cell.workload.exposes or cell.workload.exposes_clients or cell.voided
-        return Changes(algorithm=_with_void_guarantee) if is_void else Changes()
+        return Changes()
     mechanism = cell.mechanism(values)
     arguments = private.arguments(mechanism, values)
 
     def guaranteed(algorithm: Algorithm, _: Values) -> Algorithm:
         assert cell.private is not None
         limited = _limited(algorithm, cell.private.exchanges, _declaration.noise_of(mechanism.guarantee))
-        return _declaration.with_guarantee(limited, _declaration.VOID if cell.voided else mechanism.guarantee)
+        return _declaration.with_guarantee(limited, mechanism.guarantee)
 
     return Changes(
         for_method=arguments,
@@ -137,12 +135,6 @@ def _limited(algorithm: Algorithm, exchanges: int, noise: str | None) -> Algorit
             return algorithm.round(state, cohort, key)
 
     return _declaration.wrapped(algorithm, round=round_fn)
-
-
-def _with_void_guarantee(algorithm: Algorithm, values: Values) -> Algorithm:
-    """A method's own noise guarantees nothing if the model has taken something from the data without noise."""
-    has_noise = _influence.has_noise(_declaration.of(algorithm))
-    return _declaration.with_guarantee(algorithm, _declaration.VOID) if has_noise else algorithm
 
 
 def _private_sampler(sampler: Sampler, mechanism: privacy.Mechanism, *, invites: bool) -> Sampler:

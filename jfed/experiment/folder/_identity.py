@@ -107,6 +107,8 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
     read |= {"target"} if cell.stop else set()
     chosen = {name: x for name, x in values_of(cell).items() if name in cell.given or _described.is_plain(x)}
     entries = {name: described(value) for name, value in chosen.items() if name in read}
+    if "secret" in cell.probes:  # which a kept model may imply
+        entries["secret"] = True
     if cell.following is not None:
         entries["protocol"] = cell.following.protocol.name
     entries |= cell.workload.description()
@@ -182,6 +184,7 @@ def fingerprint(
     )
     read = _user_code.reached(untraced, with_lists=False, contents=_logs.without_entries).source
     read |= _untraced.variables([*untraced, *_metrics_of_host(cell), *made])
+    read |= _untraced.files([values_in_source(cell), *_in_files(values_in_source(cell)), cell.summarise, *made])
     switches = [described(cell.values.get(name)) for name in names(for_speed=True)]
     traced_with = f"{_installation()}, {_machine_and_switches()}, {switches}"
     if converted := origin_of(workload.model):
