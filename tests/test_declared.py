@@ -89,7 +89,7 @@ def test_amounts_with_two_units_or_two_meanings_are_not(cells):
         data.read_table({"a": cells, "y": [0, 1]}, label="y")
 
 
-def test_a_token_of_minus_one_is_warned_of_unless_it_pads():
+def test_a_token_of_minus_one_is_refused_unless_it_pads():
     model = models.char_gru(5, hidden=2)
 
     def trace(label):
@@ -102,7 +102,7 @@ def test_a_token_of_minus_one_is_warned_of_unless_it_pads():
         jax.eval_shape(lambda: run.scan_rounds(method, *given, method.init(model.init(KEY)), KEY, rounds=1))
 
     trace(-1)
-    with pytest.warns(messages.DoubtfulData, match="token of -1"):
+    with pytest.raises(ValueError, match="token of -1"):
         trace(3)
 
 

@@ -143,10 +143,9 @@ FEWER = models.mlp(4, 2)
 
 
 @pytest.mark.parametrize("call", [lambda: train(FEWER), lambda: evaluate(models.metrics(FEWER), FEWER)])
-def test_fewer_outputs_than_classes_are_warned_of_once_before_compiling(call):
-    with pytest.warns(UserWarning, match="labels go up to 2.*Give the model 3 outputs") as warned:
+def test_fewer_outputs_than_classes_are_refused_before_compiling(call):
+    with pytest.raises(ValueError, match="labels go up to 2.*Give the model 3 outputs"):
         call()
-    assert len(warned) == 1
 
 
 @pytest.mark.filterwarnings("error:cross_entropy")
@@ -165,13 +164,12 @@ def test_labels_that_are_classes_or_that_a_loss_makes_classes_get_no_warning():
         train(FEWER, lambda params, batch, key: loss(params, batch | {"y": batch["y"] % 2}))
 
 
-def test_a_repeated_evaluation_does_not_look_at_the_labels_again():
+def test_a_repeated_evaluation_is_refused_again():
     model = models.mlp(4, 3, 2)
     params, examples = zeros(model), {"x": X, "y": Y}
-    with pytest.warns(UserWarning, match="3 outputs") as warned:
-        for _ in range(2):
+    for _ in range(2):
+        with pytest.raises(ValueError, match="3 outputs"):
             run.evaluate(models.metrics(model), params, examples)
-    assert len(warned) == 1
 
 
 def test_images_of_another_size_pass_if_the_pools_leave_as_many_pixels():

@@ -41,7 +41,7 @@ TAKE_TWO_CLASSES = {
 def test_two_classes_are_0_and_1_for_every_function_and_minus_100_is_no_label(name):
     take = TAKE_TWO_CLASSES[name]
     pads = name in ("cross_entropy", "metrics", "tensor.cross_entropy", "split")
-    with pytest.warns(UserWarning, match="are -1 and 1") if pads else pytest.raises(ValueError, match="np.unique"):
+    with pytest.raises(ValueError, match="np.unique"):
         take(X, 2 * Y - 1)
     for written in (Y + 1, Y + 2**24, np.array(["no", "yes"])[Y]):
         with pytest.raises(ValueError, match=r"np.unique\(y, return_inverse=True\)\[1\]"):

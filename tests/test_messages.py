@@ -21,10 +21,9 @@ def doubt():
 
 
 @pytest.fixture
-def totals(tmp_path):
-    rows = [(10 + i % 7, 100.5 + 3 * i) for i in range(20)]
-    lines = [("a", "y"), *rows, map(sum, zip(*rows, strict=True))]
-    (path := tmp_path / "totals.csv").write_text("".join(f"{a},{y}\n" for a, y in lines))
+def doses(tmp_path):
+    lines = [("a", "y"), *((["$5", "10%"][i % 2], 100.5 + 3 * i) for i in range(21))]
+    (path := tmp_path / "doses.csv").write_text("".join(f"{a},{y}\n" for a, y in lines))
     return path
 
 
@@ -34,9 +33,9 @@ def test_every_warning_and_note_goes_through_this_module():
     assert files == ["_stopwatch.py", "messages.py"]  # the first speaks while the second waits for JAX to be imported
 
 
-def test_a_warning_points_to_the_line_of_the_user(totals):
-    with pytest.warns(messages.DoubtfulData, match="sums of those above") as caught:
-        data.read_table(totals, label="y")
+def test_a_warning_points_to_the_line_of_the_user(doses):
+    with pytest.warns(messages.DoubtfulData, match="read as categories") as caught:
+        data.read_table(doses, label="y")
     assert caught[0].filename == __file__
 
 
@@ -48,13 +47,13 @@ def test_the_logger_hides_notes(capsys, caplog):
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_comparison_shows_hidden_doubts_wherever_it_shows_results(totals, tmp_path):
+def test_a_comparison_shows_hidden_doubts_wherever_it_shows_results(doses, tmp_path):
     def mine(work, **options):
         doubt()
         messages.warn(messages.SlowOrLarge, "It is slow")
         return algorithms.fedavg(work, **options)
 
-    table = data.read_table(totals, label="y")
+    table = data.read_table(doses, label="y")
     compared([mine], tmp_path / "out", model="mlp:2", train=table, test=None, rounds=2)
     result = report.read_comparison(tmp_path / "out")
     assert [one.category for one in result.warnings] == ["DoubtfulData", "DoubtfulTraining"]
@@ -67,12 +66,12 @@ def test_a_comparison_shows_hidden_doubts_wherever_it_shows_results(totals, tmp_
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_strict_comparison_refuses_before_it_writes_and_leaves_the_filters(totals, tmp_path):
+def test_a_strict_comparison_refuses_before_it_writes_and_leaves_the_filters(doses, tmp_path):
     out, filters = tmp_path / "out", list(warnings.filters)
     with pytest.raises(messages.DoubtfulData):
-        compared(["fedavg"], out, model="mlp:2", train=data.read_table(totals, label="y"), test=None, strict=True)
-    with pytest.raises(SystemExit, match="error: .*sums of those above"):
-        command.compare(f"--methods fedavg --data {totals} --label y --out {out} --strict".split())
+        compared(["fedavg"], out, model="mlp:2", train=data.read_table(doses, label="y"), test=None, strict=True)
+    with pytest.raises(SystemExit, match="error: .*read as categories"):
+        command.compare(f"--methods fedavg --data {doses} --label y --out {out} --strict".split())
     assert not out.exists()
     doubt()
     assert warnings.filters[-len(filters) :] == filters
@@ -101,5 +100,5 @@ def test_labels_are_checked_also_in_a_grid_and_behind_the_probe_of_dp_sgd(tmp_pa
         )
 
     signs, grid = TRAIN | {"y": TRAIN["y"] % 2 * 2 - 1}, {"learning_rate": [0.1, 0.2]}
-    with pytest.raises(messages.DoubtfulData, match="-1 and 1"):
+    with pytest.raises(ValueError, match="-1 and 1"):
         compared(["fedavg"], tmp_path, model="mlp:2", train=signs, test=0.2, work=work, grid=grid)

@@ -90,7 +90,7 @@ def test_a_new_comparison_takes_neither_the_runs_nor_the_partition_of_the_releas
 
 
 def test_a_model_of_the_release_is_known_to_have_seen_the_test_examples_of_a_new_partition(stored):
-    with pytest.warns(messages.DoubtfulComparison, match="partition.classes has changed since jfed 0.7"):
+    with pytest.raises(ValueError, match="partition.classes has changed since jfed 0.7"):
         partitions.ends(
             partitions.comparisons()["by_name"], stored / "new", ["fedavg"], seeds=1, start_from=stored / "by_name"
         )

@@ -208,7 +208,7 @@ def _frozen_draws(parts: Sequence[Any]) -> ValueError:
     return ValueError(
         "from_torch: the data set is random, but would be read only once for all epochs. Remove its random "
         "transforms, read it with channels_last=True, and pass `augment` to local.sgd or compare, such as "
-        f"{replacements(parts)}; or fix one draw with from_torch(list(dataset))."
+        f"{replacements(parts)}; or fix one draw with from_torch([dataset[i] for i in range(len(dataset))])."
     )
 
 

@@ -127,9 +127,9 @@ def test_the_work_grows_with_the_text_and_a_limit_only_cuts(tmp_path):
 
 def test_what_a_template_omits_is_not_lost_in_silence(tmp_path):
     tokenizer = chat_model(tmp_path, loop("{{ m.content if m.role != 'system' }}<end>"))
-    with pytest.warns(UserWarning, match="omits tool calls"):
+    with pytest.raises(ValueError, match="omits tool calls"):
         learned(tokenizer, "q", [CALLING])
-    with pytest.warns(UserWarning, match="omits the system message"):
+    with pytest.raises(ValueError, match="omits the system message"):
         tokenizer.prompt([{"role": "system", "content": "Be brief."}, *chat("q")])
     with pytest.raises(ValueError, match="does not write each message of the assistant"):
         learned(chat_model(tmp_path, "{{ messages[0].content }}"), "q", "x")
@@ -147,7 +147,7 @@ def test_a_function_of_two_arguments_serves_as_a_template():
 @pytest.mark.parametrize("label", [None, "label"])
 def test_a_token_that_the_model_has_no_embedding_for_is_named(label, tmp_path):
     tokenizer = data.tokenizer(tiny_models.copied(tmp_path, "gpt2", vocab_size=6))
-    with pytest.warns(UserWarning, match="the token 'c' has the id 6"):
+    with pytest.raises(ValueError, match="the token 'c' has the id 6"):
         data.read_texts([{"text": "abc", "label": 0}, {"text": "a", "label": 1}], tokenizer, length=4, label=label)
 
 
@@ -204,7 +204,7 @@ def test_variables_reach_the_template_in_training_and_in_generation(thought, tmp
     assert learned(usual, "q", "x") == [f"{thought}x<end>"]
     found = completed_prompt(monkeypatch, usual, "q", chat_template_kwargs={"thinks": False})
     assert found == usual.encode("<s>user\n\nq<end>\n<s>assistant\n\n()")
-    with pytest.warns(UserWarning, match="does not read 'think'"):
+    with pytest.raises(ValueError, match="does not read 'think'"):
         usual.with_variables(think=False)
     with pytest.raises(ValueError, match="gets 'tools' with each conversation"):
         usual.with_variables(tools=[])

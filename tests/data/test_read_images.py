@@ -204,7 +204,9 @@ def test_a_client_that_is_named_like_a_test_part_is_refused_and_can_be_one(tmp_p
 def test_two_spellings_of_a_class_are_refused_and_those_of_a_client_are_named(tmp_path, other, kind, path):
     for part, name in (("train", "sea_lion"), ("train", "x"), ("train", other), ("test", "x")):
         put(tmp_path / path.format(part, name), COLOURS)
-    with (pytest.raises if kind == "classes" else pytest.warns)(ValueError if kind == "classes" else UserWarning, match=f"name two {kind}"):
+    with (pytest.raises if kind == "classes" else pytest.warns)(
+        ValueError if kind == "classes" else UserWarning, match=f"name two {kind}"
+    ):
         data.read_images(tmp_path, layout="part/client/class")
 
 

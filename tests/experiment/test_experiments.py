@@ -168,7 +168,7 @@ def test_each_seed_starts_from_the_kept_model_of_that_seed(tmp_path):
     still = compared(["fedavg"], tmp_path / "second", start_from=tmp_path / "first", learning_rate=1e-9, **values)
     np.testing.assert_allclose(still.final("fedavg"), first.final("fedavg"), rtol=1e-5)
     assert "kept model of fedavg" in still.caption
-    with pytest.warns(messages.DoubtfulComparison, match="hold out for validation"):
+    with pytest.raises(ValueError, match="hold out for validation"):
         compared(["fedavg"], tmp_path / "leak", start_from=tmp_path / "first", patience=1, **values)
     with pytest.raises(ValueError, match="Give the model that these weights were trained with"):
         compared(["fedavg"], tmp_path / "third", start_from=tmp_path / "first", **values | {"model": "mlp:4"})

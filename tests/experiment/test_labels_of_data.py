@@ -128,8 +128,8 @@ def test_only_a_class_that_the_main_result_scores_adds_a_logit():
         assert cell_of(train, validation=more, tune=tune).blueprint.outputs == outputs
     assert cell_of(train, None, tests={"ood": more}).blueprint.outputs == 3
     for values in ({"test": train, "tests": {"ood": more}}, {"test": more, "hold_out": 0}):
-        with pytest.warns(messages.DoubtfulData, match="has class 2.*NaN"):
-            assert cell_of(train, **values).blueprint.outputs == 2
+        with pytest.raises(ValueError, match="has class 2, but the model has only 2 logits"):
+            cell_of(train, **values)
 
 
 @pytest.mark.parametrize(
@@ -159,15 +159,15 @@ def test_a_model_without_a_logit_for_a_test_class_is_refused():
 @pytest.mark.parametrize(
     ("train", "values", "words"),
     [
-        (arrays([-1, 0, 1]), {}, "-1 counts as no label"),
-        (counted_table(-1), {}, "may mean a missing value.*task='classification'"),
+        (arrays([-1, 0, 1]), {}, "-1 may be a class or mean no label"),
+        (counted_table(-1), {}, "mean a missing value.*task='classification'"),
         (arrays([1, 2, 3]), {"test": TEST}, r"labels \['0'\], and no example here has \['3'\]"),
         (TOKENS, {"model": None}, "metric='rmse'"),
-        (table([1, 2, 3]), {"test": arrays([1, 2, 2])}, "read as class indices from 0, but .* also has them as labels"),
+        (table([1, 2, 3]), {"test": arrays([1, 2, 2])}, "may be class indices from 0, or the labels"),
     ],
 )
-def test_labels_with_two_readings_are_warned_of(train, values, words):
-    with pytest.warns(messages.DoubtfulData, match=words):
+def test_labels_with_two_readings_are_refused(train, values, words):
+    with pytest.raises(ValueError, match=words):
         cell_of(train, **values)
 
 
@@ -222,12 +222,12 @@ def test_only_stored_flips_of_labels_from_1_are_in_doubt(train, attack, is_revis
     assert bool(_revisions.of(attacked(train, attack)[0], {"poisoning.label_flip"})) == is_revised
 
 
-def test_a_number_that_is_a_label_too_stays_that_of_a_class_with_a_warning():
-    with pytest.warns(messages.DoubtfulComparison, match="label:3 to keep this class or label:2"):
-        assert cell_of(table([1, 2, 3]), tasks=[[2], [1]]).workload.stages.classes == ((2,), (1,))
-    with pytest.warns(messages.DoubtfulComparison, match="label:3 to keep this class or label:2"):
-        assert attacked(table([1, 2, 3]), "label_flip:target=2")[1].goal(TEST)[0]["y"][0] == 2
-    with pytest.warns(messages.DoubtfulComparison, match="label:3 to keep this class or label:2"):
+def test_a_number_that_is_a_label_too_is_refused():
+    with pytest.raises(ValueError, match="label:3 for the first or label:2"):
+        cell_of(table([1, 2, 3]), tasks=[[2], [1]])
+    with pytest.raises(ValueError, match="label:3 for the first or label:2"):
+        attacked(table([1, 2, 3]), "label_flip:target=2")[1].goal(TEST)
+    with pytest.raises(ValueError, match="label:3 for the first or label:2"):
         attacked(table([1, 2, 3]), "backdoor:2")
 
 
@@ -275,9 +275,9 @@ def test_all_classes_of_masks_count_if_0_is_ignored(tmp_path):
     assert all(config_of(cell)[f"metric {name}"] != name for name in scored)  # so no stored run continues
     found = [metrics.compute(one, [[[-100, 0, 1, 2]]], np.eye(3)[[[[0, 1, 1, 2]]]]) for one in scored.values()]
     assert found == pytest.approx([1 / 2, 5 / 9, 5 / 9])
-    with pytest.warns(messages.DoubtfulData, match="leaves out 1 as the background"):
-        for name in "ab":
-            Image.fromarray(np.uint8([[1, 1, 2, 3]])).save(tmp_path / "masks" / f"{name}.png")
+    for name in "ab":
+        Image.fromarray(np.uint8([[1, 1, 2, 3]])).save(tmp_path / "masks" / f"{name}.png")
+    with pytest.raises(ValueError, match="which class iou should leave out as the background"):
         cell_of(data.read_images(tmp_path, masks=True), **values)
 
 
@@ -314,12 +314,10 @@ def test_the_summary_of_a_table_counts_what_is_split_and_shows_how_columns_were_
     assert columns == ["  Numeric columns: 'age'", "  One-hot columns: 'ward'", "  Columns with missing values: 'age'"]
 
 
-def test_a_class_number_beyond_the_words_of_a_table_is_a_warning():
+def test_a_class_number_beyond_the_words_of_a_table_is_refused():
     train = table(["a", "b", "b"])
     assert cell_of(train, arrays([0, 1, 1], slice(240, None)))
-    with pytest.warns(
-        messages.DoubtfulData, match=r"class number 2, but the training classes \['a', 'b'\] are numbered 0 to 1"
-    ):
+    with pytest.raises(ValueError, match=r"class number 2, but the training classes \['a', 'b'\] are numbered 0 to 1"):
         cell_of(train, arrays([1, 2, 2], slice(240, None)))
 
 

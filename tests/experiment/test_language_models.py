@@ -17,7 +17,6 @@ from helpers.own_models import assert_close
 from jfed import _machine, data, experiment, messages, models, parallel, report, run
 from jfed.data import _corpus
 from jfed.experiment import _strategies
-from jfed.experiment._workloads.data.encoding import Encoding, Prior
 from jfed.experiment._workloads.text import reading
 from jfed.experiment._workloads.text.windows import Windows
 
@@ -300,7 +299,7 @@ def test_two_processes_train_the_strategies_together_or_apart_and_resume(how):
         assert_close(*(models.pretrained(f"run/{one}/seed_1/model")[1] for one in (name, "single")))
 
 
-def test_a_foreign_tokenizer_is_refused_and_one_with_a_few_other_tokens_gets_a_warning(tmp_path):
+def test_a_foreign_tokenizer_is_refused_also_if_only_two_words_differ(tmp_path):
     def read(tokenizer, **options):
         options |= {"train": "input.txt", "length": 6, "tokenizer": str(tokenizer)}
         return reading.read(options, [str(tiny_models.FOLDER / "gpt2")]).text.tokenizer
@@ -317,9 +316,7 @@ def test_a_foreign_tokenizer_is_refused_and_one_with_a_few_other_tokens_gets_a_w
     foreign, alike = with_reversed(40), with_reversed(0)
     with pytest.raises(ValueError, match="gpt2 was trained with other token ids .* Leave out the tokenizer"):
         read(foreign)
-    with pytest.warns(messages.DoubtfulModel, match="other token ids"):  # so that its runs can resume
-        read(foreign, prior=Prior(begun=Encoding()))
     with warnings.catch_warnings(action="error", category=messages.DoubtfulModel):
         assert read(alike) == str(alike)
-    with pytest.warns(messages.DoubtfulModel, match="other token ids than this tokenizer's for 2 of its 50"):
+    with pytest.raises(ValueError, match="other token ids than this tokenizer's for 2 of its 50"):
         read(with_reversed(2))

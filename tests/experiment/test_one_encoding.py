@@ -114,14 +114,14 @@ def test_a_new_category_a_new_missing_value_and_a_further_column_are_named(start
         assert note in caplog.text
 
 
-def test_a_renamed_column_keeps_its_place_with_a_warning(start):
-    with pytest.warns(messages.DoubtfulData, match="the column 'dose' is missing, so 'mg' at its position is used"):
+def test_a_renamed_column_is_refused(start):
+    with pytest.raises(ValueError, match="the data lack the column 'dose'"):
         cell_of(ROWS.rename(columns={"dose": "mg"}), start_from=start, **LABEL)
 
 
-def test_a_new_class_takes_only_the_logit_of_an_absent_one(start):
-    with pytest.warns(messages.DoubtfulData, match="'cured' takes the logit of the model's class 'well'"):
-        assert cell_of(ROWS.replace("well", "cured"), start_from=start, **LABEL).workload.classes == ["ill", "cured"]
+def test_a_new_class_beside_known_ones_is_refused(start):
+    with pytest.raises(ValueError, match="the new class 'cured', and lack the model's class 'well'"):
+        cell_of(ROWS.replace("well", "cured"), start_from=start, **LABEL)
     with pytest.raises(ValueError, match="the labels have the class 'dead'"):
         cell_of(ROWS.assign(outcome=["ill", "well", "dead", "well"] * 5), start_from=start, **LABEL)
 
@@ -266,13 +266,14 @@ def test_functions_that_join_a_comparison_later_get_its_test_table_as_plain_exam
     assert (result.final("fedavg"), result.final("own"), result.final("summed", metric="rows")) == (first, 6, 6)
 
 
-def test_a_test_table_that_lacks_a_column_is_named_and_one_that_lacks_all_is_refused():
-    with pytest.warns(messages.DoubtfulData, match=r"it lacks the columns \['dose'\]"):
-        test = cell_of(ROWS, ROWS.drop(columns="dose"), **LABEL).clients.test
+def test_a_test_table_that_lacks_a_column_is_refused_and_one_with_empty_cells_is_filled():
+    with pytest.raises(ValueError, match=r"it lacks the columns \['dose'\]"):
+        cell_of(ROWS, ROWS.drop(columns="dose"), **LABEL)
+    test = cell_of(ROWS, ROWS.assign(dose=np.nan), **LABEL).clients.test
     np.testing.assert_array_equal(test["x"][:, 0], ROWS.dose.mean())
     renamed = ROWS.rename(columns={"dose": "mg", "ward": "unit"})
     for options in {"test": renamed}, {"validation": renamed}:
-        with pytest.warns(messages.DoubtfulData), pytest.raises(ValueError, match=r"columns \['dose', 'ward'\]"):
+        with pytest.raises(ValueError, match=r"columns \['dose', 'ward'\]"):
             cell_of(ROWS, **options | LABEL)
 
 

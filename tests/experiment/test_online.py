@@ -200,7 +200,7 @@ def test_rows_without_a_label_do_not_count(tmp_path):
 @pytest.mark.slow
 def test_a_model_that_has_trained_on_the_stream_is_no_fair_start(tmp_path):
     compared(["fedavg"], tmp_path / "a", keep_models=True, every=6)
-    with pytest.raises(messages.DoubtfulComparison, match="has trained on this stream"):
+    with pytest.raises(ValueError, match="has trained on examples that these runs test on as they arrive"):
         compared(["fedavg"], tmp_path / "b", start_from=tmp_path / "a", every=6)
 
 

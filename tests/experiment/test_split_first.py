@@ -186,6 +186,12 @@ def test_all_seeds_that_start_from_one_model_keep_its_split(tmp_path):
     np.testing.assert_allclose(second.final("fedavg"), first.final("fedavg")[0])
 
 
+@pytest.mark.slow
+def test_a_run_may_validate_on_what_its_initial_model_has_validated_on(tmp_path):
+    first = kept_run(tmp_path / "first", result="validation", rounds=1)
+    assert kept_run(tmp_path / "second", result="validation", rounds=1, start_from=first.folder).finished
+
+
 @pytest.mark.parametrize(
     ("before", "now"),
     [

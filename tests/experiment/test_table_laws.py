@@ -15,7 +15,7 @@ from helpers.cases import cases
 from helpers.shortcuts import SHORTCUTS, is_marked, method, note_of
 from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
-from jfed import aggregate, algorithms, core, data, declare, messages, models, report, sampling
+from jfed import aggregate, algorithms, core, data, declare, models, report, sampling
 from jfed._training import _optimizer
 from jfed.experiment._workloads.seen import Run
 from jfed.experiment._wrappers.witness import witnessed
@@ -121,20 +121,18 @@ def test_a_server_that_memorises_train_is_at_chance_on_random_labels_in_every_ru
         ],
     ),
 )
-def test_another_argument_with_such_examples_is_warned_of(values, tmp_path):
+def test_another_argument_with_such_examples_is_refused(values, tmp_path):
     def ours(work, validation=None, public=None):
         return algorithms.fedavg(work)
 
-    with pytest.raises(
-        messages.DoubtfulComparison, match="ours are too optimistic, since its argument (validation|public)"
-    ):
+    with pytest.raises(ValueError, match="the argument (validation|public) of ours contains examples"):
         compared([ours], tmp_path, client_map=..., **values)
 
 
 @pytest.mark.parametrize("public", [TEST["x"], collections.namedtuple("Pair", "x y")(**TEST)], ids=["array", "pair"])
 def test_so_is_one_that_is_bound_to_the_method(public, tmp_path):
     ours = functools.partial(lambda work, public: algorithms.fedavg(work), public=public)
-    with pytest.raises(messages.DoubtfulComparison, match="ours are too optimistic, since its argument public"):
+    with pytest.raises(ValueError, match="the argument public of ours contains examples"):
         compared({"ours": ours}, tmp_path, client_map=...)
 
 
@@ -145,9 +143,8 @@ def test_an_initial_model_that_has_seen_the_test_examples_is_found_beside_server
         return algorithms.fedavg(work)
 
     compared([ours], tmp_path / "a", client_map=..., keep_models=True, **first)
-    with pytest.warns(messages.DoubtfulComparison, match="hold out for the test"):
-        result = compared([ours], tmp_path / "b", client_map=..., test=0.25, start_from=tmp_path / "a", **second)
-    assert "initial model has trained on its test examples" in note_of(result)
+    with pytest.raises(ValueError, match="hold out for the test"):
+        compared([ours], tmp_path / "b", client_map=..., test=0.25, start_from=tmp_path / "a", **second)
 
 
 # 2. Every row is of the code, the model and the data as they are now

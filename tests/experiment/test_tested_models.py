@@ -116,9 +116,9 @@ def test_tuning_sees_no_example_that_any_seed_is_tested_on(train):
     assert seen & set(untuned.clients.of_seed(1)[1].examples["id"].tolist())
 
 
-def test_validation_examples_among_the_test_examples_warn(tmp_path):
-    given = {"validation": {"x": X[230:250], "y": Y[230:250]}, "tune": {"epochs": [1]}, "metric": "none"}
-    with pytest.warns(UserWarning, match="10 of its 20 examples"), pytest.raises(ValueError, match="no such metric"):
+def test_validation_examples_among_the_test_examples_are_refused(tmp_path):
+    given = {"validation": {"x": X[230:250], "y": Y[230:250]}, "tune": {"epochs": [1]}}
+    with pytest.raises(ValueError, match="10 of its 20 examples"):
         compared(["fedavg"], tmp_path, **given)
 
 

@@ -233,7 +233,7 @@ def test_a_model_takes_no_moments_from_clients_that_are_held_out_or_forgotten(un
     np.testing.assert_array_equal(first_predictions(0), first_predictions(50))
 
 
-def test_the_moments_of_a_graph_with_clients_to_forget_are_in_doubt():
+def test_the_moments_of_a_graph_leave_out_the_clients_to_forget():
     values = {"train": SMALL, "test": None, "model": "gcn:4", "num_clients": ..., "rounds": 5, "every": ...}
     with pytest.warns(messages.DoubtfulComparison, match="include the clients to forget"):
         cells_of([algorithms.retrain], forget=[0], standardise=True, **values)

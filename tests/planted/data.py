@@ -552,7 +552,7 @@ FAULTS = [
     Fault(
         "labels: PyTorch's data sets may number a class differently",
         "jfed/data/pytorch.py",
-        'warn_of_classes("from_torch", parts)',
+        'check_classes("from_torch", parts)',
         "pass",
         "tests/pytorch/test_datasets.py -k number_a_class",
     ),

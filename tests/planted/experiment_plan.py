@@ -55,8 +55,8 @@ FAULTS = [
     Fault(
         "compare: later seeds are tested on examples that tuning saw",
         "jfed/experiment/plan/_cells.py",
-        "same_test = any(cell.tune or (",
-        "same_test = any((",
+        "same_test or cell.tune or (",
+        "same_test or (",
         "tests/experiment/test_tested_models.py",
     ),
     Fault(

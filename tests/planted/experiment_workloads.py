@@ -195,8 +195,8 @@ FAULTS = [
     Fault(
         "workload: the labels of a held-out client scale the predictions",
         "jfed/experiment/_workloads/examples.py",
-        "if self.blueprint.targets is not None and",
-        "if False and",
+        "    if blueprint.targets not in (None, blueprints.UNSCALED):",
+        "    if False:",
         "tests/experiment/test_workloads.py -k no_moments",
     ),
     Fault(
@@ -209,7 +209,7 @@ FAULTS = [
     Fault(
         "workload: a kept model prepares a graph twice",
         "jfed/experiment/_workloads/graph_features.py",
-        "if arrays.checksum(x) == preparation.checksum:",
+        "if preparation.checksum and arrays.checksum(x) == preparation.checksum:",
         "if False:",
         "tests/experiment/test_workloads.py -k kept_from_a_graph",
     ),
@@ -524,15 +524,15 @@ FAULTS = [
     Fault(
         "online: recent results are never reset",
         "jfed/experiment/_workloads/online.py",
-        "state.round % every == 0",
-        "state.round < 0",
+        "select(state.round % every == 0",
+        "select(state.round < 0",
         "tests/experiment/test_online.py -k plain_loop",
     ),
     Fault(
         "online: rows without a label count",
         "jfed/experiment/_workloads/online.py",
-        "means.get(name + _COUNT, of_host)",
-        "of_host",
+        "means[name + _COUNT]",
+        "1",
         "tests/experiment/test_online.py -k without_a_label",
     ),
     Fault(

@@ -12,7 +12,7 @@ from PIL import Image
 from pytorch.nets import ROWS, X, Y, datasets
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
-from jfed import data, messages, models
+from jfed import data, models
 from jfed.data import pytorch
 from jfed.experiment import registry
 
@@ -56,11 +56,13 @@ def test_a_random_transform_is_named_with_its_replacement():
         def __call__(self, i):
             return i if torch.rand(()) < 2 else -i
 
-    with pytest.warns(messages.DoubtfulData, match=r"augment.flip\(\) for RandomHorizontalFlip"):
+    with pytest.raises(ValueError, match=r"augment.flip\(\) for RandomHorizontalFlip"):
         data.from_torch([Subset(Items(RandomHorizontalFlip()), [0, 1])])
-    with pytest.warns(messages.DoubtfulData, match="crop_flip"):
+    with pytest.raises(ValueError, match="crop_flip"):
         data.from_torch(Items(np.random.default_rng(0).normal))
-    with pytest.warns(messages.DoubtfulData, match="channels first"):
+    noisy = Items(np.random.default_rng(0).normal)
+    assert len(data.from_torch([noisy[i] for i in range(len(noisy))])["x"]) == len(noisy)
+    with pytest.raises(ValueError, match="channels first"):
         jax.eval_shape(data.augment.flip(), jax.random.key(0), X[:, :1])
 
 
@@ -82,10 +84,10 @@ def test_what_gives_no_arrays_is_refused(words, monkeypatch):
         data.from_torch(REFUSED[words])
 
 
-def test_data_sets_that_number_a_class_differently_are_warned_of():
+def test_data_sets_that_number_a_class_differently_are_refused():
     first, second = Items(lambda i: (float(i), 0)), Items(lambda i: (float(i), 0))
     first.class_to_idx, second.class_to_idx = {"ant": 0, "bee": 1}, {"bee": 0}
-    with pytest.warns(messages.DoubtfulData, match="'bee' has the label 1 in one data set, and 0 in another"):
+    with pytest.raises(ValueError, match="'bee' has the label 1 in one data set, and 0 in another"):
         data.from_torch([first, Subset(second, [0])])
 
 

@@ -6,7 +6,7 @@ import torch
 from helpers.small_comparisons import cells_of, compared
 from PIL import Image
 
-from jfed import data, messages
+from jfed import data
 from jfed.core import Population
 from jfed.experiment._workloads.data import reading
 
@@ -52,11 +52,10 @@ def test_a_transform_is_applied():
     assert arrays.keys() == {"pixels", "y"}
 
 
-def test_a_random_transform_has_one_draw_and_a_warning():
+def test_a_random_transform_is_refused():
     noisy = images().with_transform(lambda rows: {"x": torch.rand(len(rows["label"]), 2)})
-    with pytest.warns(messages.DoubtfulData, match="keeps its first draw"):
-        first, second = (data.from_hugging_face(noisy)["x"] for _ in range(2))
-    np.testing.assert_array_equal(first, second)
+    with pytest.raises(ValueError, match="the data set's transform is random"):
+        data.from_hugging_face(noisy)
 
 
 @pytest.mark.parametrize("form", ["dict", "two", "saved", "saved apart", "formatted", "parquet"])

@@ -166,7 +166,8 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
         )
     is_same_run = origin.is_by_seed or list(seeds) == [origin.seed]
     is_alike = all(origin.config.get(name) == config.get(name) for name in _DECIDE_TESTS)
-    if holds_out and not (origin.config.get("validates") and not cell.tune and is_same_run and is_alike):
+    has_validated = origin.config.get("scenario", {}).get("validates") and is_same_run and is_alike
+    if holds_out and (cell.tune or not has_validated or origin.config.get("validation") != config.get("validation")):
         raise _leak(
             "hold out for validation",
             "Give separate examples as `validation`, or run both the earlier comparison and this one with "
