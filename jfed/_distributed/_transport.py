@@ -408,8 +408,8 @@ class Members:
                 line.linger()
             except LOST:
                 self._tell(
-                    "the server ignored a connection that did not follow the protocol of this version of jfed. If that "
-                    "was one of your processes, install the same version of jfed there."
+                    "the server ignored a connection that broke off, or did not follow the protocol of this version of "
+                    "jfed. If that was one of your processes, look for the cause in its log."
                 )
 
     def _is_secured(self, line: Line) -> bool:

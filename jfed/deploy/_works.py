@@ -19,7 +19,7 @@ from jfed._axis import as_bits, from_bits
 from jfed._cpu import _cores
 from jfed._jax.equality.content import summary
 from jfed._programs import _fixed, _frozen
-from jfed._training import _declaration, _keys, _optimizer
+from jfed._training import _chacha20, _declaration, _keys, _optimizer
 from jfed._training._influence import OwnNoise
 from jfed._training._keys import portable
 from jfed._training._summands import Static
@@ -273,6 +273,11 @@ def finished(work: ClientWork, shared: Shared, client: Cohort, carry: Tree) -> T
 def travelling(shared: Shared) -> Shared:
     """The inputs that all clients share, without examples, and with a key of JAX's newer kind."""
     key = shared.key
+    if _chacha20.is_secret(key):
+        raise ValueError(
+            "deploy.over: the key of a round travels to the nodes, so it cannot be a secret key. Give "
+            "jax.random.key(seed), since each machine draws its noise from a secret of its own."
+        )
     if not _is_key(key):
         key = jax.random.wrap_key_data(key, impl="threefry2x32")
     return shared._replace(examples=(), key=key)

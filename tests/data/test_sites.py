@@ -71,13 +71,21 @@ def test_a_file_for_each_site_is_the_pooled_file_with_a_column_of_sites(heart, t
         ({"age": [1, 2], "y": ["a", "b"]}, "site 'south' lacks the column 'ward', which site 'north' has"),
         ({"age": [1], "ward": ["a"], "bmi": [2], "y": ["a"]}, "site 'north' lacks the column 'bmi'"),
         ({"age": ["old"], "ward": ["a"], "y": ["a"]}, "'north' has numbers in the column 'age', and site 'south'"),
-        ({"age": [1], "ward": ["EAST"], "y": ["a"]}, "site 'south' has 'EAST' in the column 'ward'"),
+        ({"age": [1], "ward": ["ea st"], "y": ["a"]}, "site 'south' has 'ea st' in the column 'ward'"),
         ({"age": [1], "ward": ["east"], "y": [1]}, "site 'south' has numbers in the column 'y'"),
     ],
 )
 def test_sites_that_do_not_fit_are_named_with_the_column(south, message):
     with pytest.raises(ValueError, match=message):
         _sites.rules_of(summaries(north={"age": [1, 2], "ward": ["east", "west"], "y": ["a", "b"]}, south=south))
+
+
+def test_sites_may_write_a_category_or_a_class_in_another_letter_case():
+    north, south = {"ward": ["east", "west"], "y": ["no", "yes"]}, {"ward": ["WEST", "EAST"], "y": ["Yes", "No"]}
+    rules = _sites.rules_of(summaries(north=north, south=south))
+    read = [data.read_table(pd.DataFrame(own), like=rules).examples for own in (north, south)]
+    same(read[0], jax.tree.map(np.flipud, read[1]))
+    assert read[0]["x"].tolist() == [[1, 0], [0, 1]]
 
 
 def test_an_empty_column_and_an_absent_class_at_one_site_fit():

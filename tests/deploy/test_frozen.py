@@ -52,8 +52,9 @@ def test_matrices_outside_a_peft_module_may_be_a_nodes_own():
         up, down = (np.resize(TABLE, shape) / 30 for shape in ((width, 1024), (1024, width)))
         return models.from_pair(lambda key: PARAMS, lambda p, x: problem.logits(p, x @ (first * up) @ (second * down)))
 
-    with pytest.warns(UserWarning, match="if it is this node's own"):
-        assert reports(model(1, 1), model(2, 2)) == 1
+    with pytest.raises(ValueError, match="if it is this node's own"):
+        reports(model(1, 1), model(2, 2))
+    assert reports(model(1, 1), model(2, 2), check_frozen=False) == 1
 
 
 def test_a_request_is_a_tuple_of_four_whose_copies_keep_the_frozen_model():

@@ -30,8 +30,8 @@ def test_nodes_train_on_the_window_of_the_round():
         return method.params(method.round(method.init(ZERO), sampler(population, KEY, 2), KEY)[0])
 
     assert trained(deploy.population(nodes, ROWS)) == trained(simulated) == (2 + 5) / 2
-    with pytest.warns(UserWarning, match="the population from deploy.population"):
-        assert trained(simulated._replace(start=simulated.start[::-1])) == (0 + 3) / 2
+    with pytest.raises(ValueError, match="the population from deploy.population"):
+        trained(simulated._replace(start=simulated.start[::-1]))
 
 
 @pytest.mark.parametrize("allowed", [range(11), range(100, 10_000)])

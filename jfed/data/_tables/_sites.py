@@ -258,10 +258,12 @@ def _words_of_labels(summaries: Mapping[str, Summary]) -> list[str]:
 
 
 def _union(name: str, words: Mapping[str, Sequence[str]]) -> list[str]:
-    """The words of one column at all sites, in alphabetical order."""
+    """The words of one column at all sites, in alphabetical order and in the letter case of most sites."""
     spelled: dict[str, tuple[str, str]] = {}
+    everyones = [word for own in words.values() for word in own]
+    usual = dict(zip(everyones, _names.in_one_case(everyones, [1] * len(everyones)), strict=True))
     for site, own in words.items():
-        for word in own:
+        for word in map(usual.__getitem__, own):
             other, other_site = spelled.setdefault(_cells.folded(_spellings.normal(word)), (word, site))
             if _spellings.normal(other) != _spellings.normal(word):
                 raise ValueError(
