@@ -33,9 +33,10 @@ def test_every_warning_and_note_goes_through_this_module():
     assert files == ["_stopwatch.py", "messages.py"]  # the first speaks while the second waits for JAX to be imported
 
 
-def test_a_warning_points_to_the_line_of_the_user(doses):
-    with pytest.warns(messages.DoubtfulData, match="read as categories") as caught:
-        data.read_table(doses, label="y")
+def test_a_warning_points_to_the_line_of_the_user(tmp_path):
+    (tmp_path / "joined.csv").write_text("a,y\n1,0\na,y\n2,1\n")
+    with pytest.warns(messages.Notice, match="repeats the header") as caught:
+        data.read_table(tmp_path / "joined.csv", label="y")
     assert caught[0].filename == __file__
 
 

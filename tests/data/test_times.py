@@ -121,7 +121,7 @@ def test_short_dates_whose_large_unit_comes_first_keep_the_order_of_numbers(form
 
 @pytest.mark.parametrize(
     "form",
-    ["%d-%b-%y", "%d-%b-%Y", "%d %B %Y", "%b %d, %Y", "%m/%d/%y", "%d.%m.%Y", "%m/%d/%Y %I:%M:%S %p", "%A, %B %d, %Y"],
+    ["%d-%b-%y", "%b-%d-%Y", "%d %B %Y", "%b %d, %Y", "%m/%d/%y", "%d.%m.%Y", "%m/%d/%Y %I:%M:%S %p", "%A, %B %d, %Y"],
 )
 @pytest.mark.parametrize("first", ["2023-12-24", "2024-05-01"])
 def test_usual_dates_are_read_whatever_the_first_is(form, first):

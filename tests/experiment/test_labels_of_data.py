@@ -219,7 +219,7 @@ def test_labels_from_1_are_flipped_among_themselves():
     ],
 )
 def test_only_stored_flips_of_labels_from_1_are_in_doubt(train, attack, is_revised):
-    assert bool(_revisions.of(attacked(train, attack)[0], {"poisoning.label_flip"})) == is_revised
+    assert ("poisoning.label_flip" in _revisions.of(attacked(train, attack)[0], {"poisoning.label_flip"})) == is_revised
 
 
 def test_a_number_that_is_a_label_too_is_refused():

@@ -11,7 +11,7 @@ from helpers.cases import cases
 from helpers.small_comparisons import MODEL, TEST, TRAIN, cells_of, compared
 from helpers.small_graphs import MOLECULES, SMALL
 
-from jfed import algorithms, clients, data, declare, experiment, graphs, mesh, messages, models, parallel, run
+from jfed import algorithms, clients, data, declare, experiment, graphs, mesh, models, parallel, run
 from jfed.core import Algorithm
 from jfed.experiment._workloads.clients import Clients
 from jfed.experiment._workloads.workload import Workload
@@ -235,5 +235,7 @@ def test_a_model_takes_no_moments_from_clients_that_are_held_out_or_forgotten(un
 
 def test_the_moments_of_a_graph_leave_out_the_clients_to_forget():
     values = {"train": SMALL, "test": None, "model": "gcn:4", "num_clients": ..., "rounds": 5, "every": ...}
-    with pytest.warns(messages.DoubtfulComparison, match="include the clients to forget"):
-        cells_of([algorithms.retrain], forget=[0], standardise=True, **values)
+    [cell] = cells_of([algorithms.retrain], forget=[0], standardise=True, **values)
+    train = cell.clients.train
+    others = np.asarray(train.examples["x"].ids)[data.owner(train) != 0]
+    np.testing.assert_allclose(train.examples["x"].store.graph.x[others].mean(0), 0, atol=1e-5)

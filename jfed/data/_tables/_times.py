@@ -151,6 +151,7 @@ def _dates(written: Any) -> Any:
     with warnings.catch_warnings(action="ignore", category=UserWarning):  # that one of the two orders does not fit
         guessed = [guess_datetime_format(first.item(), dayfirst=dayfirst) or "" for dayfirst in (False, True)]
     forms = [form for form in guessed if form and not re.search("[AP]M|%H.*%p", form, re.IGNORECASE)]
+    forms += [form.replace("%B", "%b") for form in forms]
     forms += [day + clock for day in _DAYS for clock in _CLOCKS]
     readings = [read(written, form) for form in dict.fromkeys(forms) if read(first, form).notna().all()]
     best = max((dates.count() for dates in readings), default=0)

@@ -372,7 +372,9 @@ class Workloads:
 def _clients_of(request: Request) -> Clients:
     """Those of a workload of examples; devices share one client's."""
     is_one = request.values.get("devices") is not None and isinstance(request.options["train"], Mapping)
-    return examples.clients_of(request.options | ({"num_clients": 1} if is_one else {}))
+    share = request.options["test"] if isinstance(request.options["test"], float) else None
+    unread: Values = {"test": share, "validation": None}  # further sets are not encoded yet
+    return examples.clients_of(request.options | unread | ({"num_clients": 1} if is_one else {}))
 
 
 def needs_one_test_set(values: Mapping[str, Any]) -> bool:

@@ -3,6 +3,7 @@
 Notation: E rows, F features. The windows of a series have a last feature beyond those of the rules, their label.
 """
 
+import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
@@ -29,7 +30,7 @@ class Refit(NamedTuple):
 
 def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False) -> Refit:
     """Fits the rules of a table to some of its rows, [E, ..., F]; `keeps_features` fits only the means."""
-    x = x.reshape(-1, x.shape[-1])
+    x = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
     columns: dict[str, Any] = {}
     gaps, dropped, filled, unknown, place = [], [], {}, {}, 0
     for name in rules.parties["x"]:
