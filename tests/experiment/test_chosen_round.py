@@ -36,7 +36,7 @@ def test_an_overflow_after_the_chosen_round_changes_neither_result_nor_model(cho
 
 @pytest.mark.slow
 def test_a_finished_run_that_is_asked_for_its_model_keeps_that_of_the_chosen_round(tmp_path):
-    compared(tmp_path, result="validation")
+    compared(tmp_path, result="validation", keep_models=False)
     result = compared(tmp_path, result="validation", keep_models=True, resume=True)
     assert result.final("fedavg") == pytest.approx(rmse_of_kept(tmp_path), rel=1e-5)
 

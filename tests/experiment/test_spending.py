@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from helpers.cases import cases
-from helpers.small_comparisons import cells_of, compared
+from helpers.small_comparisons import MODEL, cells_of, compared
 from jax.flatten_util import ravel_pytree
 
 from jfed import algorithms, experiment, messages, privacy, report
@@ -95,8 +95,8 @@ def test_a_secret_gives_other_noise_outlives_a_kill_and_is_gone_at_the_end(tmp_p
     assert "knows the seed" not in str(other) and (path.parents[1] / kept.FILE).exists()
 
 
-def kept_model(folder, method="fedavg"):
-    return ravel_pytree(experiment.load_model(folder, method)[1])[0]
+def kept_model(folder, method="fedavg", client=None):
+    return ravel_pytree(experiment.load_model(folder, method, model=MODEL, client=client)[1])[0]
 
 
 CENTRAL = {"privacy": "central:8,sampling=False,bands=1,clip=1", "rounds": 1}
@@ -129,9 +129,7 @@ def test_the_file_of_a_private_model_holds_no_personal_ones(tmp_path):
     compared(["ditto"], tmp_path, test=0.25, secret=True, **CENTRAL)
     with np.load(tmp_path / "ditto" / kept.FILE) as arrays:
         assert all(name.startswith("global/") for name in arrays.files)
-    assert np.any(
-        ravel_pytree(experiment.load_model(tmp_path, "ditto", client=1)[1])[0] != kept_model(tmp_path, "ditto")
-    )
+    assert np.any(kept_model(tmp_path, "ditto", 1) != kept_model(tmp_path, "ditto"))
 
 
 def test_dp_fedavg_has_the_delta_of_all_budgets():
