@@ -83,7 +83,7 @@ def main(config: Config) -> None:
     rows: list[Any] = [
         {
             "": name,
-            "epsilon": f"{result.final(name, metric='epsilon')[0]:.2f}" if name in noises else "-",
+            "epsilon": f"{privacy.epsilon(noise=noises[name], **given):.2f}" if name in noises else "-",
             "noise multiplier": f"{noises.get(name, 0.0):.2f}",
             "final clipping norm": f"{result.final(name, metric='clip').mean():.2f}" if name in sums else "-",
             "test accuracy, %": report.mean_and_std(found),

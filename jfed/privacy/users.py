@@ -38,7 +38,7 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
     Local differential privacy needs far more noise than `gaussian` for the same accuracy. Another update of the same
     client differs by at most 2 `clip`, so the guarantee of T rounds is
     `privacy.epsilon(noise=noise / 2, rounds=T, delta=...)`. Methods that send more than an update, such as SCAFFOLD and
-    q-FedAvg, warn that it does not hold, as does error feedback around it, which sends the noise back; put it before.
+    q-FedAvg, refuse it, as does error feedback around it, which sends the noise back; put it before.
     It must also come before `rand_k` and `rotate` in other groups, whose messages hold a seed that is made of the key.
 
     The noise has standard deviation `noise` times `clip`, the largest norm of an update. An update that is not finite
@@ -239,7 +239,7 @@ def _share_noise(clip: AdaptiveClip, noise: float, clients: float) -> float:
 def correlated(*, clip: float, noise: float, clients: float, rounds: int, apart: int, bands: int = 16) -> Summation:
     """DP-FTRL with banded noise: clips updates, and adds correlated Gaussian noise to their sum at the server.
 
-    `sampling.in_turns` draws clients as it needs; it warns of samplers that may draw a client again too soon. The whole
+    `sampling.in_turns` draws clients as it needs; it refuses samplers that may draw a client again too soon. The whole
     run is one release: its guarantee is `privacy.epsilon(noise=noise, rounds=1, delta=...)`. As with `gaussian`, other
     metrics than the model are not private.
 

@@ -14,7 +14,7 @@ import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 
 import jfed
-from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, models, report
+from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, models, privacy, report, sampling
 from jfed._jax.equality.digest import digest
 from jfed.experiment.folder import _folder, _identity, _revisions
 from jfed.experiment.training import _checks, _running, _training
@@ -132,6 +132,16 @@ def test_a_row_of_an_earlier_call_is_marked_if_a_revision_concerns_its_whole_set
     monkeypatch.setattr(_revisions, "REVISIONS", (revision,))
     result = compared({"new": "fedavg"}, tmp_path, rounds=1, resume=True)
     assert "fedavg cannot be marked as the best: an earlier version has trained it" in str(result)
+
+
+def test_epsilons_for_a_larger_delta_cannot_be_accepted(tmp_path, monkeypatch):
+    given = {"summed_as": privacy.gaussian(clip=1.0, noise=1.0, clients=6), "rounds": 1, "cohort": ..., "resume": True}
+    given["sampler"] = lambda work: sampling.full(steps=work.steps)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(_revisions, "REVISIONS", ())
+        compared(["fedavg"], tmp_path, **given)
+    with pytest.raises(ValueError, match=r"delta of at most 1e-5\) since .* trained. To train it anew"):
+        compared(["fedavg"], tmp_path, accept_changes=True, **given)
 
 
 def test_each_revision_names_public_functions_and_each_number_once():

@@ -1,20 +1,16 @@
 """Resumes the runs whose files an earlier release read otherwise, or names the option that does."""
 
 import contextlib
-import os
 from pathlib import Path
 from typing import Any
 
 from jfed import _validate, data, messages
 from jfed._storage import _files
 from jfed.core import Population
-from jfed.data import _corpus, _splits
-from jfed.data._corpus import _documents
 from jfed.experiment._released._partitions import as_first_drawn
 from jfed.experiment._workloads.data.reading import reader_options
 from jfed.experiment._workloads.words import NextWords
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder._changes import ANEW
 from jfed.experiment.folder._identity import Description
 
 
@@ -26,13 +22,6 @@ def with_former_reading(options: dict[str, Any], out: Path) -> dict[str, Any]:
     train = options["train"]
     if isinstance(train, Population):
         return options | {"train": as_first_drawn(train, out)}
-    if not options.get("retrain_changed") and (files := _trained_on_all_splits(train, out)):
-        if not options.get("accept_changes"):
-            raise ValueError(
-                f"compare({out}): its runs began in an earlier jfed, and train on the held-out files of {train} too. "
-                f"To continue them so, give --accept-changes or accept_changes=True. To hold these out, {ANEW}."
-            )
-        return {"data_name": _files.located(train).absolute().name} | options | {"train": _splits.as_text(files)}
     if options.get("text") is not None and options.get("characters") is None and _keeps_phrases(out):
         return options | {"characters": False}
     if isinstance(train, data.Table) and train.rules is not None:
@@ -72,19 +61,6 @@ def _of_former_readers(cell: Cell) -> str:
         2: "If a table has amounts such as $5 or 10%, name their columns in `words` to read them as the runs did.",
         4: "If the images have 16 bits, give bits=16 to read them as the runs did.",
     }.get(dimensions, "")
-
-
-def _trained_on_all_splits(train: Any, out: Path) -> list[Path]:
-    """The files of a folder with named splits, if the runs read them all as one corpus, as those before 0.8 did."""
-    if not isinstance(train, str | os.PathLike) or not (folder := _files.located(train)).is_dir():
-        return []
-    with contextlib.suppress(OSError, *_files.MISFIT):
-        contents = _files.read_json(out / "data.json")
-        if "tokens" in contents and "training_shards" not in contents and not _corpus.holds_tokens(folder):
-            files = _documents.shards_of(folder)
-            splits = _splits.by_names(folder, files)
-            return files if splits.validation or splits.test else []
-    return []
 
 
 def _keeps_phrases(out: Path) -> bool:

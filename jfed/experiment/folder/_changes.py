@@ -63,7 +63,8 @@ def check(
     of_noise = ("privacy", "secret", *(("epsilon", "delta", "cohort", "num_clients") if has_own_noise else ()))
     can_continue &= cell.private is None and not any(change.partition(" was")[0] in of_noise for change in changes)
     revised = _revisions.since(old.revisions, new.revisions)
-    can_continue = (can_continue or not changes) and not (has_own_noise and revised)
+    is_void = _revisions.since(old.revisions, new.revisions, lambda row: row.voids_epsilon)
+    can_continue = (can_continue or not changes) and not is_void
     further = [one for one in doubts if one not in stored.accepted]
     listed = changes + revised + further + ([] if changes else _doubts_of_code(cell, stored, current))
     if listed and not (accept and can_continue):

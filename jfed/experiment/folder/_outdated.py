@@ -38,7 +38,7 @@ def changes(stored: Row, present: Row, cell: Cell, common: Set[str]) -> str:
       A clause.
     """
     was, now = stored.description, present.description
-    if revised := _revisions.since(was.fingerprint.revisions, now.fingerprint.revisions, only_shared=True):
+    if revised := _revisions.since(was.fingerprint.revisions, now.fingerprint.revisions, lambda row: row.is_shared):
         return f"an earlier version has trained it, and {' and '.join(revised)}"
     changed = []
     if common >= OF_MODEL and stored.facts.get("model") == present.facts.get("model") and _has_other_model(was, now):

@@ -32,6 +32,7 @@ class Revision(NamedTuple):
     change: str  # follows the name of a function in a sentence
     applies: Callable[[Cell, Set[str]], bool] = lambda cell, used: True  # False for runs whose results are the same
     is_shared: bool = False  # whether it applies to all methods of a setting alike, and so to those of earlier calls
+    voids_epsilon: bool = False  # whether stored runs would be shown with a guarantee that they lack, so none can go on
 
 
 def _in_float64(cell: Cell, used: Set[str]) -> bool:
@@ -105,8 +106,12 @@ def _moves_resting_moments(cell: Cell, used: Set[str]) -> bool:
 
 def _has_smaller_delta(cell: Cell, used: Set[str]) -> bool:
     clients = cell.workload.clients.number
-    has_default = _by_name.rests_on(cell.declared, dp_fedavg) and cell.first().values.get("delta") is None
-    return has_default and default_delta(clients) != clients**-1.1
+    if cell.private is not None or default_delta(clients) == clients**-1.1:
+        return False
+    if _by_name.rests_on(cell.declared, dp_fedavg):
+        return cell.first().values.get("delta") is None
+    has_noise = bool(used & {"privacy.gaussian", "privacy.discrete_gaussian"})
+    return has_noise and getattr(cell.first().made().sampler, "rate", None) is not None
 
 
 def of_the_head(cell: Cell) -> dict[str, declare.Derived]:
@@ -139,7 +144,7 @@ WIDENING = "privacy.secure_aggregation"
 """Marks the runs whose secure sum has its range in the state. It has no row, since other checkpoints fit too."""
 
 REVISIONS = (
-    Revision(_OF_ALL, 7, "gives dp_fedavg a default delta of at most 1e-5", _has_smaller_delta),
+    Revision(_OF_ALL, 7, "has a default delta of at most 1e-5", _has_smaller_delta, voids_epsilon=True),
     Revision(
         f"{_RANKING} algorithms.fetchsgd poisoning.neurotoxin",
         2,
@@ -230,12 +235,22 @@ def has_seen_held_out(stored: dict[str, list[int]], cell: Cell) -> bool:
     return cell.differs_by_run and 6 not in stored.get(_OF_ALL, ())
 
 
-def since(stored: dict[str, list[int]], current: dict[str, list[int]], *, only_shared: bool = False) -> list[str]:
-    """Says what has changed between two results of `of`."""
+def since(
+    stored: dict[str, list[int]], current: dict[str, list[int]], counts: Callable[[Revision], bool] = lambda row: True
+) -> list[str]:
+    """Says what has changed between two results of `of`.
+
+    Args:
+      stored: that of the stored runs.
+      current: that of today's.
+      counts: whether to name a revision.
+
+    Returns:
+      A clause for each change.
+    """
     return [
         f"{name} now {row.change}"
-        for row in REVISIONS
-        if row.is_shared or not only_shared
+        for row in filter(counts, REVISIONS)
         for name in row.functions.split()
         if row.number in current.get(name, ()) and row.number not in stored.get(name, ())
     ]
