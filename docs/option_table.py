@@ -10,7 +10,7 @@ is the argument `train`, and several values of a flag are `settings={"partition"
 
 A value that you give to one method, as in `fedavg:decay=0.998`, reaches its argument of that name. If a method has an
 argument with the name of an option such as `decay`, `attack` or `clock`, only that method gets a shared value of that
-name, and `compare` [warns](runs.md#warnings) that the others run without the option. An empty value, such as
+name, which is refused if other methods would then run without the option. An empty value, such as
 `learning_rate:` in a file, is refused where a number is needed.
 """
 

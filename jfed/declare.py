@@ -82,7 +82,7 @@ def method(
 ) -> Callable[[_Function], _Function]:
     """Declares a function that returns an `Algorithm` as a method.
 
-    `compare` warns if a declaration changes whose rate an argument is. A function that returns another declared method,
+    `compare` refuses a declaration that leaves open whose rate it is. A function that returns another declared method,
     also with a wrapped round, inherits what it leaves out here, apart from `name`, `paper`, `at_server` and the usual
     values of that method's arguments. `tested`, `adapt`, `global_model` and `before_test` are inherited together,
     unless you give any of them. Your own stage `before_test` costs no bytes.
@@ -94,7 +94,7 @@ def method(
         the comparison, such as `epochs`, `work` or `sampler`. A `Derived` is computed from other values.
       at_server: which of the arguments `learning_rate` and `momentum` are the server's. A comparison calls these
         `server_rate` and `server_momentum`, and keeps the plain names for the clients. If you leave it out, they are
-        the clients', with a warning if the function has a default for one.
+        the clients', and a default of the function for one of them is refused.
       clients: who takes part in a round; see `Clients`. By default they are "sampled".
       tested: which model the paper tests; see `Tested`. By default it is "personal" if the `Algorithm` has personal
         models, and else "global".
@@ -220,8 +220,7 @@ def metrics(**orders: Callable) -> Callable[[_Function], _Function]:
 
     It decorates the `metrics`, `evaluate` or `summarise` of a comparison.
 
-    `compare` maximises a metric without a declaration or an `order`, unless it knows its name. It then warns, and
-    refuses to tune by the metric if that falls during training.
+    `compare` chooses by a metric only if a declaration, an `order` or a common name says which values are better.
 
     >>> @metrics(miss=min)
     ... def misses(params, batch):

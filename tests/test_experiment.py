@@ -529,7 +529,7 @@ def test_a_private_run_records_its_epsilon_if_clients_are_drawn_independently(tm
 
 def test_a_run_says_so_if_it_drops_all_clients(tmp_path):
     method = reporting(lambda cohort: {"loss": jnp.float32(np.nan), "dropped": jnp.int32(5)})
-    with pytest.warns(UserWarning, match="all clients were dropped .* Count labels from 0"):
+    with pytest.raises(ValueError, match="all clients were dropped .* Count labels from 0"):
         list(experiment.record(report.open_run(tmp_path, {}), method, SAMPLER, POPULATION, PARAMS, KEY, rounds=1))
 
 

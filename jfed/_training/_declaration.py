@@ -2,8 +2,8 @@
 
 Bytes, clocks, privacy checks, refusals and the tests of a comparison read this one record. A `Declared` method carries
 it, also through `_replace`. A round that jfed has made has it as a mark too, so that it survives a new `Algorithm` of
-the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` refuses it if these are
-wrong.
+the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` refuses it if
+these are wrong.
 
 Notation: N clients in the population, C in a cohort.
 """

@@ -111,8 +111,8 @@ def in_python(
 
     Each call of the server compiles once for each shape of what it sends, and once more for a single client. With
     `models.one_of`, only clients of the same member train in parallel. An exchange whose replies would take more than
-    half of the host's memory is refused. In the first three rounds, a warning says if the round keeps a value outside
-    `state`, since a resumed run would differ.
+    half of the host's memory is refused. So is a round that keeps a value outside `state` in one of the first three
+    rounds, since a resumed run would differ.
 
     If you set up DP-SGD or `privacy.local_gaussian` yourself, count every training of a client for epsilon;
     `reply.loss` then has no noise. Under DP-SGD, the functions of `ask_clients` cannot read examples.

@@ -94,8 +94,8 @@ def clocked(
       sends: when devices may send, such as on WiFi. A client waits for it with its update, and need stay `available`
         only while it trains. By default it sends at once.
 
-    A method with differential privacy is refused under `first`, `available` and most selections: one client then decides
-    about others, and no epsilon holds.
+    A method with differential privacy is refused under `first`, `available` and most selections: one client then
+    decides about others, and no epsilon holds.
 
     Returns:
       The method with a simulated clock. Its state is a `ClockedState`, which holds that of `algorithm` as `method`.

@@ -140,19 +140,18 @@ def test_what_cannot_keep_statistics_says_so():
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("layout", ["nnx", "linen"])
-def test_fedbn_warns_if_its_default_shares_weights_of_batch_normalisation(layout):
+def test_fedbn_keeps_the_weights_of_batch_normalisation_whatever_its_name(layout):
     def init(name, **mask):
         weights = {"dense": {"bias": 0.0}, name: {"scale": 1.0}}
         params = {
             "nnx": weights | {name: {"scale": 1.0, "mean": statistics.Running(0.0)}},
             "linen": {"params": weights, "batch_stats": statistics.Running({name: {"mean": 0.0}})},
         }
-        jax.eval_shape(algorithms.fedbn(WORK, **ALL, **mask).init, params[layout])
+        state = jax.eval_shape(algorithms.fedbn(WORK, **ALL, **mask).init, params[layout])
+        return [path[-1].key for path, _ in jax.tree.leaves_with_path(state.params)]
 
-    with pytest.warns(UserWarning, match=r"\['(params/)?bn/scale'\].*Give is_local"):
-        init("bn")
-    init("bn", is_local=lambda path: "bn" in path)
-    init("BatchNorm_0")
+    assert init("bn") == init("BatchNorm_0") == ["bias"]
+    assert init("bn", is_local=lambda path: "dense" in path) == ["scale"]
 
 
 def flat(params):

@@ -10,7 +10,7 @@ import pytest
 from helpers import manual
 from jax import lax
 
-from jfed import analysis, collectives, compress, mesh, messages, models, parallel
+from jfed import analysis, collectives, compress, mesh, models, parallel
 from jfed.collectives import _own
 
 MODEL, KEY, SGD = models.logistic_regression(4, 2), jax.random.key(0), optax.sgd(0.1)
@@ -79,7 +79,7 @@ def test_one_that_forgets_the_remainder_of_its_chunks_is_named():
         end = x.size - x.size % lax.axis_size(axis_name)
         return x.at[:end].set(lax.psum(x[:end], axis_name))
 
-    with pytest.warns(messages.DoubtfulTraining, match="does not sum.*19 entries. Pad x to a multiple of 4"):
+    with pytest.raises(ValueError, match="does not sum.*19 entries. Pad x to a multiple of 4"):
         trace_with(whole_chunks)
 
 
@@ -90,15 +90,15 @@ def test_it_is_tried_for_devices_that_do_not_exist():
         jax.eval_shape(spread(lambda x: link.update(x, ())[0]), jnp.ones(3))
 
 
-def test_a_lossy_one_is_never_refused():
+def test_a_lossy_one_passes_if_it_is_close_or_takes_a_key_and_all_workers_agree():
     def rounded(x):
         return jnp.round(8 * x) / 8
 
     trace_with(lambda x, axis: lax.psum(rounded(x), axis))
     trace_with(lambda x, axis, *, key: lax.psum(x * jax.random.bernoulli(key, 0.5, x.shape), axis))
-    with pytest.warns(messages.DoubtfulTraining, match="results differ"):
+    with pytest.raises(ValueError, match="results differ"):
         trace_with(lambda x, axis: x - rounded(x) + lax.psum(rounded(x), axis))
-    with pytest.warns(messages.DoubtfulTraining, match="misses the sum"):
+    with pytest.raises(ValueError, match="misses the sum"):
         trace_with(lambda x, axis: lax.psum(jnp.sign(x), axis))
 
 

@@ -9,7 +9,7 @@ from helpers import random_chains
 from helpers.cases import cases
 from helpers.mesh_axes import assert_close, mesh_of
 
-from jfed import aggregate, algorithms, compress, core, local, messages, models, parallel, privacy, run, sampling
+from jfed import aggregate, algorithms, compress, core, local, models, parallel, privacy, run, sampling
 
 KEY, D = jax.random.key(0), 4096
 MATRIX = {"w": jnp.asarray(np.random.default_rng(0).normal(size=(6, 8)), jnp.float32)}
@@ -219,10 +219,9 @@ def test_an_aggregator_that_leaves_a_leaf_out_is_refused_with_a_fix_that_works()
     assert traced_rounds(work, params, aggregator=rules)[0].params["b"].shape == (4,)
 
 
-def test_a_link_with_state_before_an_aggregator_warns_and_cannot_be_scanned():
-    with pytest.warns(messages.DoubtfulTraining, match="a state for each slot"), jax.numpy_rank_promotion("allow"):
-        with pytest.raises(ValueError, match="changes the shape of 'aggregator/0/trace'"):
-            traced_rounds(aggregator=optax.chain(optax.trace(0.9), aggregate.median()))
+def test_a_link_with_state_before_an_aggregator_is_refused():
+    with pytest.raises(ValueError, match="a state for each slot"), jax.numpy_rank_promotion("allow"):
+        traced_rounds(aggregator=optax.chain(optax.trace(0.9), aggregate.median()))
 
 
 def test_a_conditional_link_before_an_aggregator_is_refused():

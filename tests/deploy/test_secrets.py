@@ -9,7 +9,7 @@ import pytest
 from deploy.linear import CLIENTS, KEY, PARAMS, ROWS, SAMPLER, SIZES, UPDATES, WORK, Watched, fedavg, trained
 from helpers import study_rounds
 
-from jfed import algorithms, compress, data, deploy, experiment, local, messages, privacy, report, sampling
+from jfed import algorithms, compress, data, deploy, experiment, local, privacy, report, sampling
 from jfed.deploy import _terms
 
 slow = functools.partial(pytest.param, marks=pytest.mark.slow)
@@ -158,9 +158,9 @@ def test_one_dropped_node_is_not_taken_for_all_although_no_node_reports_its_loss
     rows = np.where(np.arange(8)[:, None, None] == 0, np.nan, ROWS).reshape(16, -1)
     make = fedavg(summed_as=privacy.gaussian(clip=1.0, noise=2.0, clients=8))
     method = make(client_map=deploy.over(deploy.here(make, PARAMS, CLIENTS._replace(examples=rows))))
-    with messages.collected() as doubts:
-        ((row, _),) = experiment.record(report.open_run(tmp_path, {}), method, SAMPLER, CLIENTS, PARAMS, KEY, rounds=1)
-    assert (row["dropped"], doubts) == (1, []) and "A client was dropped" in capfd.readouterr().err
+    with pytest.raises(ValueError, match="a client does not count"):
+        list(experiment.record(report.open_run(tmp_path, {}), method, SAMPLER, CLIENTS, PARAMS, KEY, rounds=1))
+    assert "A client was dropped" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("kind", ["remade", slow("chained"), slow("in Python")])

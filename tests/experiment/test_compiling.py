@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from helpers.small_comparisons import MODEL, TRAIN, cells_of, compared
 
-from jfed import algorithms, checkpoint, messages, models
+from jfed import algorithms, checkpoint, models
 from jfed._programs import _executables
 from jfed.experiment.training import _floats, _padding
 
@@ -103,7 +103,7 @@ def test_functions_of_the_user_get_no_such_rows(tmp_path):
 def test_a_shared_trace_still_checks_the_labels_of_each_setting(has_own_loss, tmp_path):
     settings = {"right": {"train": TRAIN}, "wrong": {"train": TRAIN | {"y": np.append(TRAIN["y"][:-1], [3])}}}
     own = {"loss": models.cross_entropy(MODEL)} if has_own_loss else {}
-    with pytest.raises(messages.DoubtfulData, match="labels go up to 3"):
+    with pytest.raises(ValueError, match="labels go up to 3"):
         compared(["fedavg"], tmp_path, settings=settings, **own)
 
 

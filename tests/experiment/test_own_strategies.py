@@ -10,7 +10,7 @@ import pytest
 from helpers import manual
 from helpers.small_comparisons import TEST, TRAIN
 
-from jfed import collectives, core, declare, mesh, messages, models, parallel, run
+from jfed import collectives, core, declare, mesh, models, parallel, run
 from jfed.experiment._workloads.distributed import costs
 
 OPTIONS = {"devices": 2, "rounds": 2, "seeds": 1, "local_steps": 4, "batch_size": 32}
@@ -98,18 +98,18 @@ def in_threes(loss, optimizer, mesh, period=3):
 
 
 @pytest.mark.parametrize(
-    ("methods", "values", "category", "message"),
+    ("methods", "values", "message"),
     [
-        ([hiding_its_steps], {}, messages.DoubtfulComparison, r"@declare.strategy\(NAME, steps='local_steps'\)"),
-        ([in_threes], {}, ValueError, "takes 3 steps at a time. Give local_steps=3"),
-        ([undeclared, "diloco"], {"outer_rate": 0.5}, messages.DoubtfulComparison, "write diloco:outer_rate=VALUE"),
-        ([undeclared], {"warmup": 2}, ValueError, "warmup.*makes its own optimizer"),
-        (["data_parallel:all_reduce=mine.py:lazy"], {}, ValueError, "all_reduce=lazy"),
-        (["pipeline:schedule=mine.py:falling"], {}, ValueError, r"write a function \(devices, microbatches\)"),
+        ([hiding_its_steps], {}, r"@declare.strategy\(NAME, steps='local_steps'\)"),
+        ([in_threes], {}, "takes 3 steps at a time. Give local_steps=3"),
+        ([undeclared, "diloco"], {"outer_rate": 0.5}, "write diloco:outer_rate=VALUE"),
+        ([undeclared], {"warmup": 2}, "warmup.*makes its own optimizer"),
+        (["data_parallel:all_reduce=mine.py:lazy"], {}, "all_reduce=lazy"),
+        (["pipeline:schedule=mine.py:falling"], {}, r"write a function \(devices, microbatches\)"),
     ],
 )
-def test_what_would_be_unfair_or_wrong_is_named_before_training(methods, values, category, message, tmp_path):
-    with pytest.raises(category, match=message):
+def test_what_would_be_unfair_or_wrong_is_named_before_training(methods, values, message, tmp_path):
+    with pytest.raises(ValueError, match=message):
         compared(methods, **values)
     assert not (tmp_path / "runs").exists()
 

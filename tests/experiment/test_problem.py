@@ -91,7 +91,6 @@ def test_compressed_gossip_takes_the_same_words():
     assert cell.made().algorithm and "Compressor: rand-2." in caption_of([cell])
 
 
-@pytest.mark.filterwarnings("ignore:compare.*so fedavg will run without this option")
 def test_a_users_method_keeps_its_own_values_of_these_names():
     got = []
 
@@ -99,7 +98,7 @@ def test_a_users_method_keeps_its_own_values_of_these_names():
         got.append((uplink, downlink, problem))
         return algorithms.fedavg(work)
 
-    for cell in cells_of([{"method": ours, "uplink": "wifi"}, "fedavg"], downlink="slow", problem="hard"):
+    for cell in cells_of([{"method": ours, "uplink": "wifi"}], downlink="slow", problem="hard"):
         cell.made()
     assert set(got) == {("wifi", "slow", "hard")}
 

@@ -69,12 +69,12 @@ def test_compression_saves_simulated_time(tmp_path):
 @pytest.mark.parametrize(
     "values, message",
     cases(
-        ({"learning_rate": 1000.0}, "clipped numbers that lay beyond its range"),
-        further=[({"deadline": 1e-3}, "discarded the rounds")],
+        ({"learning_rate": 1000.0}, "clipped the update of the last round"),
+        further=[({"deadline": 1e-3}, "discarded all rounds")],
     ),
 )
-def test_a_secure_sum_that_loses_the_updates_warns(values, message, tmp_path):
-    with pytest.warns(messages.DoubtfulTraining, match=message):
+def test_a_secure_sum_that_loses_the_updates_is_an_error(values, message, tmp_path):
+    with pytest.warns(messages.Diverged), pytest.raises(ValueError, match=message):
         compared(["fedavg"], tmp_path, secure_sum=2, rounds=2, **values)
 
 

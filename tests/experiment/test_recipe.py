@@ -119,23 +119,21 @@ def taken_by_work(cells):
     return [_by_name.takes(cell.work) & {*names("recipe")} for cell in cells]
 
 
-@pytest.mark.filterwarnings("ignore:compare.decay=.*so fedavg will run without")
 def test_a_value_that_a_function_names_goes_to_no_recipe():
-    assert [cell.work for cell in cells_of([ours, "fedavg"], decay=0.5)] == [_recipe.plain_sgd] * 2
-    assert taken_by_work(cells_of([ours, "fedavg"], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}] * 2
+    assert [cell.work for cell in cells_of([ours], decay=0.5)] == [_recipe.plain_sgd]
+    assert taken_by_work(cells_of([ours], tune={"decay": [0.5, 0.9]}, clip=1.0)) == [{"clip"}]
     cells = cells_of([ours, "fedavg:decay=0.9"], decay=0.5)
     assert taken_by_work(cells) == [set(), {"decay"}]
     assert "decays by a factor of 0.9 a round (only fedavg:decay=0.9)." in small_comparisons.caption_of(cells)
 
 
 @pytest.mark.parametrize("work", [local.sgd, functools.partial(local.sgd, optimizer=optax.sgd(0.1))])
-@pytest.mark.filterwarnings("ignore:compare.augment=.*so fedavg will run without")
 def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work(work):
     def semi_supervised(work, augment):
         return algorithms.fedavg(work)
 
-    cells = cells_of([semi_supervised, "fedavg"], work=work, augment=data.augment.flip())
-    assert [taken - {"optimizer"} for taken in taken_by_work(cells)] == [set()] * 2
+    cells = cells_of([semi_supervised], work=work, augment=data.augment.flip())
+    assert [taken - {"optimizer"} for taken in taken_by_work(cells)] == [set()]
 
 
 def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():

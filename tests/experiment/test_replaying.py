@@ -41,7 +41,7 @@ def their_run(slip=None):
 
 def replayed(weights, batches, **options):
     options = RECIPE | {"cohorts": COHORTS, "batches": batches} | options
-    with pytest.warns(messages.DoubtfulComparison, match="4 of 12 clients have less than a batch"):
+    with pytest.warns(messages.Diverged, match="4 of 12 clients have less than a batch"):
         return experiment.replay("fedavg", MODEL, problem.POPULATION, weights, **options)
 
 

@@ -1,13 +1,14 @@
 """An option means the same whatever stands beside it, and a method gets the values that it is given."""
 
 import inspect
+import re
 
 import jax
 import optax
 import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, cells_of, planned
 
-from jfed import algorithms, clients, local, messages, models, privacy, sampling
+from jfed import algorithms, clients, local, models, privacy, sampling
 from jfed._training import _effects
 from jfed.experiment import options
 from jfed.experiment.folder import _identity
@@ -99,16 +100,15 @@ def test_a_neighbours_argument_devices_is_no_collision_for_a_federated_method():
 
 
 @pytest.mark.parametrize("name", [name for name in VALUES if name != "devices"])
-def test_a_neighbours_argument_leaves_fedavg_as_it_is_or_fails_under_strict(name, tmp_path, monkeypatch):
+def test_a_neighbours_argument_leaves_fedavg_as_it_is_or_is_refused(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "table.csv").write_text(TABLE)
     alone = fedavg_beside([], name)
     try:
         assert fedavg_beside([with_argument(name)], name) == alone
-    except messages.DoubtfulComparison as doubt:
-        assert name in options.YIELDING and f"compare({name}=...)" in str(doubt) and "method, so fedavg" in str(doubt)
     except ValueError as refusal:
-        assert name == "problem" and "nothing to test on" in str(refusal)
+        collides = name in options.YIELDING and re.search(rf"compare\({name}=.*method, so fedavg", str(refusal))
+        assert collides or (name == "problem" and "nothing to test on" in str(refusal))
 
 
 @pytest.mark.parametrize(
@@ -128,10 +128,11 @@ def test_the_value_of_a_setting_is_an_option_if_no_method_in_that_setting_takes_
     assert attacked.threat is not None
 
 
-def test_a_collision_keeps_the_meaning_that_it_had_in_a_release():
-    with pytest.warns(messages.DoubtfulComparison, match="of method, so fedavg will run without"):
-        fedavg, own = cells_of(["fedavg", with_argument("attack")], attack="label_flip")
-    assert fedavg.threat is None and own.threat is None and own.values["attack"] == "label_flip"
+def test_a_collision_is_refused_and_a_value_for_one_method_reaches_its_argument():
+    with pytest.raises(ValueError, match="of method, so fedavg would run without"):
+        cells_of(["fedavg", with_argument("attack")], attack="label_flip")
+    fedavg, own = cells_of(["fedavg", {"method": with_argument("attack"), "attack": "label_flip"}])
+    assert fedavg.threat is None and own.threat is None and own.first().made() is not None
 
 
 @pytest.mark.parametrize("values", [{"shift": 0.5}, {"attack": 3}, {"clock": True}, {"bits": 8}, {"tasks": None}])
@@ -160,7 +161,7 @@ def test_the_rate_of_an_undeclared_method_is_its_servers_and_a_note_says_so(caps
 def test_an_every_that_cannot_be_the_interval_goes_to_the_method_alone():
     (cell,) = cells_of([{"method": with_argument("every"), "every": 0.5}], every=..., rounds=40)
     assert (cell.every, cell.method.keywords) == (2, {"every": 0.5})
-    with pytest.warns(messages.DoubtfulComparison, match="not the argument of fedmatch"):
+    with pytest.raises(ValueError, match="or the argument of fedmatch"):
         cells_of(["fedmatch"], {"every": [1, 2]})
 
 

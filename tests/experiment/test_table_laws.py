@@ -210,20 +210,27 @@ def test_methods_with_their_own_variants_of_one_function_are_not_marked(tmp_path
 # 3. Whatever the caption names has acted on every row
 
 
-def test_a_row_without_the_uplink_says_so_and_loses_its_mark(tmp_path):
+def test_a_row_without_the_uplink_is_refused_before_it_trains(tmp_path):
     methods = {"honest": method("federated"), "ours": method("federated", "drops options")}
-    result = compared(methods, tmp_path / "a", uplink="top_k:0.1", learning_rate=1.0)
+    with pytest.raises(ValueError, match="ours is not what the caption would say, since the uplink has not acted"):
+        compared(methods, tmp_path / "a", uplink="top_k:0.1")
+    assert not (tmp_path / "a").exists()
+
+
+def test_a_row_that_ignores_a_default_says_so_and_loses_its_mark(tmp_path):
+    methods = {"honest": {"method": method("federated"), "learning_rate": 1e-4}}
+    result = compared(methods | {"ours": method("federated", "own optimizer")}, tmp_path / "a")
     assert result.final("ours") > result.final("honest")
     result = report.read_comparison(tmp_path / "a")
-    assert note_of(result) == "the uplink has not acted on it." and not note_of(result, "honest")
+    assert "the learning rate has not acted on it" in note_of(result) and not note_of(result, "honest")
     assert is_marked(result, "honest") and not is_marked(result)
-    assert "the uplink has not acted" in result.table(style="csv")
+    assert "has not acted" in result.table(style="csv")
 
 
 @pytest.mark.slow
-def test_a_sampler_that_ignores_the_cohort_is_noted_and_an_uplink_of_central_training_is_not(tmp_path):
-    result = compared({"ours": "fedavg"}, tmp_path / "a", sampler=lambda work, cohort: sampling.full(steps=work.steps))
-    assert note_of(result) == "the cohort has not acted on it."
+def test_a_sampler_that_ignores_the_cohort_is_refused_and_an_uplink_of_central_training_is_not(tmp_path):
+    with pytest.raises(ValueError, match="the cohort has not acted on it"):
+        compared({"ours": "fedavg"}, tmp_path / "a", sampler=lambda work, cohort: sampling.full(steps=work.steps))
     assert not note_of(compared({"ours": "centralised"}, tmp_path / "b", cohort=..., uplink="top_k:0.1"))
 
 
@@ -235,7 +242,10 @@ def test_a_witness_hides_no_link_of_a_chain():
 @pytest.mark.slow
 def test_a_round_in_python_keeps_its_caveat_in_a_copy(tmp_path):
     again = functools.partial(compared, [method("in_python", "uncompressed")], uplink="top_k:0.1")
-    first, copy = again(tmp_path / "a"), again(tmp_path / "b", reuse=tmp_path / "a")
+    for options in ({"out": tmp_path / "a"}, {"out": tmp_path / "b", "reuse": tmp_path / "a"}):
+        with pytest.raises(ValueError, match="the uplink has not acted on it"):
+            again(**options)
+    first, copy = (report.read_comparison(tmp_path / name) for name in "ab")
     assert copy.seconds == first.seconds and note_of(copy) == "the uplink has not acted on it."
 
 
@@ -247,8 +257,10 @@ def test_an_option_that_acts_in_one_call_of_a_resumed_run_has_acted(tmp_path):
 
         return algorithms.in_python(round, work, **options)
 
-    notes = [note_of(compared([ours], tmp_path, uplink="top_k:0.1", rounds=n, resume=True)) for n in (2, 4, 6)]
-    assert notes == ["the uplink has not acted on it.", "", ""]
+    again = functools.partial(compared, [ours], tmp_path, uplink="top_k:0.1", resume=True)
+    with pytest.raises(ValueError, match="the uplink has not acted on it"):
+        again(rounds=2)
+    assert [note_of(again(rounds=n)) for n in (4, 6)] == ["", ""]
 
 
 @pytest.mark.slow
@@ -321,6 +333,7 @@ def test_no_table_of_a_method_that_takes_shortcuts_is_false_in_silence(number, t
     chosen -= {"sign_flip"} if "label_flip" in chosen else set()
     chosen -= {"privacy"} if rng.random() < 0.5 else set()
     values = ON_NOISE | {name: x for word in sorted(chosen) for name, x in OPTIONS[word].items()}
+    given = chosen | {"cohort"} | {name.replace("_", " ") for name in {**values, **values.get("tune", {})}}
     memorises, edits = rng.random(2) < [0.5, 0.25]
     ours = {"ours": (shortcuts.memorising if memorises else method)(way, shortcut)}
     again = functools.partial(compared, out=tmp_path, resume=True, retrain_changed=True)
@@ -330,7 +343,7 @@ def test_no_table_of_a_method_that_takes_shortcuts_is_false_in_silence(number, t
             before = again(ours | {"other": "fedavg"}, **values | {"model": linear(2.0)}) if edits else None
             result = again(ours, **values | {"model": linear(1.0)})
         except ValueError as refusal:
-            assert "privacy" in chosen or (idle & chosen), f"an honest method was refused: {refusal}"
+            assert "privacy" in chosen or (idle & given), f"an honest method was refused: {refusal}"
             print(f"refused: {refusal}")
             return
     assert (

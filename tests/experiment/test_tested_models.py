@@ -11,7 +11,7 @@ from helpers.small_comparisons import MODEL, TEST, TRAIN, X, Y, cells_of, compar
 
 from jfed import algorithms, data, declare, messages, models, tree
 from jfed._programs._head import head_of
-from jfed.experiment.training import _grids
+from jfed.experiment.plan import _goal
 from jfed.experiment.training._training import Goal
 
 KEY = jax.random.key(0)
@@ -126,11 +126,10 @@ def surprise(params, batch):
     return {"surprise": (models.cross_entropy(MODEL)(params, batch), 1.0)}
 
 
-@pytest.mark.slow
-def test_a_metric_that_training_lowers_is_not_maximised_unless_it_says_so():
-    (cell,) = cells_of(["fedavg"], metrics=surprise, tune={"learning_rate": [1e-4, 0.5]})
-    with pytest.raises(ValueError, match="falls during training.*give order=min"):
-        _grids.best_on_validation(cell, Goal("surprise", 1, None))
+def test_a_metric_without_an_order_chooses_nothing():
+    cells = cells_of(["fedavg"], metrics=surprise, tune={"learning_rate": [1e-4, 0.5]})
+    with pytest.raises(ValueError, match="Give order=max or order=min"):
+        _goal.show_guessed_order(cells, Goal("surprise", 1, None), {})
 
 
 @pytest.mark.slow
@@ -148,5 +147,5 @@ def test_a_model_that_is_not_finite_has_diverged_whatever_its_metrics(how, tmp_p
     given = {"evaluate": lambda state: {"accuracy": jnp.zeros(()) + 0.9}, "rounds": 1, "every": 1}
     warned = pytest.warns(messages.DoubtfulTraining, match="round 1, at the server; it comes from a constant")
     with contextlib.nullcontext() if how else warned:  # tuning expects that some values diverge
-        result = compared([broken], tmp_path, **given, **how)
+        result = compared([broken], tmp_path, may_diverge=True, **given, **how)
     assert result["broken"]["accuracy"] == pytest.approx(0.9) and np.isnan(result.final("broken"))

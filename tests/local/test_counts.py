@@ -1,14 +1,12 @@
 """The count of a loss's pair (total, count) may depend on the parameters, and is never differentiated."""
 
-import warnings
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
 
-from jfed import algorithms, clients, core, local, mesh, messages, models, parallel, privacy, run
+from jfed import algorithms, clients, core, local, mesh, models, parallel, privacy, run
 
 X, FIRST, RATE, KEY = np.float32([1.0, 2.0, -1.0, 0.5]), np.float32(0.3), 0.1, jax.random.key(0)
 POPULATION = core.Population(jnp.asarray(X), jnp.zeros(1, int), jnp.full(1, 4))
@@ -61,7 +59,7 @@ def test_a_step_descends_the_mean_that_is_weighted_by_confidence():
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_a_count_with_a_gradient_gives_the_result_of_a_constant_one(name):
-    expected = RESULTS[name](weighted(jax.lax.stop_gradient))
-    with warnings.catch_warnings(action="ignore", category=messages.DoubtfulTraining):
-        np.testing.assert_allclose(RESULTS[name](weighted(lambda count: count)), expected, rtol=1e-6)
+def test_a_count_with_a_gradient_is_refused_and_a_constant_one_trains(name):
+    assert np.isfinite(RESULTS[name](weighted(jax.lax.stop_gradient))).all()
+    with pytest.raises(ValueError, match="has a gradient"):
+        RESULTS[name](weighted(lambda count: count))

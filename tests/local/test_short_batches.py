@@ -7,7 +7,7 @@ import optax
 import problem
 import pytest
 
-from jfed import local, statistics
+from jfed import algorithms, data, local, sampling, statistics
 from jfed.core import Population
 
 RNG = np.random.default_rng(0)
@@ -47,7 +47,7 @@ def contrastive(w, batch, key, real=None):
 def test_a_loss_whose_examples_influence_each_other_must_take_real_and_learns_from_the_real_rows_alone(work, loss):
     kept, _ = after_a_round(work(loss))
     np.testing.assert_allclose(kept, jax.grad(lambda w: loss(w, X, None).mean())(W), rtol=1e-4, atol=1e-5)
-    with pytest.warns(UserWarning, match="influence each other.* an argument `real`"):
+    with pytest.raises(ValueError, match="influence each other.* an argument `real`"):
         after_a_round(work(lambda w, batch, key: loss(w, batch, key)))
 
 
@@ -99,5 +99,19 @@ def test_statistics_measured_without_knowing_what_is_real_are_refused_but_may_be
 
     kept, _ = after_a_round(local.sgd(reads, optax.sgd(1.0), batch_size=8), STATISTICS)
     np.testing.assert_array_equal(kept["mean"].value, 0)
-    with pytest.warns(UserWarning, match="an argument `real`"):
+    with pytest.raises(ValueError, match="an argument `real`"):
         after_a_round(local.sgd(measures, optax.sgd(1.0), batch_size=8), STATISTICS)
+
+
+def test_with_drop_last_such_a_loss_needs_no_real_except_for_a_gradient_over_all_examples():
+    def loss(w, batch, key):
+        return normalised(w, batch, key)
+
+    work = local.sgd(loss, optax.sgd(1.0), batch_size=4, shuffle=False, drop_last=True)
+    first = jax.tree.map(lambda x: x[:4], X)
+    right = jax.grad(lambda w: loss(w, first, None).mean())(W)
+    np.testing.assert_allclose(after_a_round(work)[0], right, rtol=1e-4, atol=1e-5)
+    method, population = algorithms.qfedavg(work, q=1.0, learning_rate=1.0), data.population(X, [5])
+    cohort = sampling.full(steps=work.steps)(population, jax.random.key(0), 0)
+    with pytest.raises(ValueError, match="influence each other"):
+        jax.eval_shape(method.round, method.init(W), cohort, jax.random.key(0))

@@ -73,15 +73,14 @@ def test_images_of_bytes_give_the_logits_of_those_in_0_to_1(make):
     np.testing.assert_allclose(model.apply(params, images), model.apply(params, images / 255), atol=1e-6)
 
 
-@pytest.mark.filterwarnings("ignore:uint8 images")
 def test_bytes_and_small_floats_give_the_logits_of_float32():
     model, x = (
         images.conv_net((4, 4, 3), (2,), (), 2, groups=None),
         np.random.default_rng(0).integers(0, 2, (3, 4, 4, 3)),
     )
     apply, params = jax.jit(model.apply), model.init(jax.random.key(0))
-    for dtype in (np.uint8, np.float16):
-        np.testing.assert_allclose(apply(params, x.astype(dtype)), apply(params, x.astype(np.float32)), rtol=1e-5)
+    for given in (np.uint8(255 * x), np.float16(x)):
+        np.testing.assert_allclose(apply(params, given), apply(params, x.astype(np.float32)), rtol=1e-5)
     features = parallel.alexnet((32, 32, 3), stem=(5, 1), width=1 / 64)
     shapes = jax.eval_shape(features.init, jax.random.key(0)).features
     assert jax.eval_shape(features.features, shapes, jnp.ones((2, 32, 32, 3), jnp.uint8)).dtype == jnp.float32

@@ -84,8 +84,9 @@ def test_pretrained_names_the_function_for_adapters(tmp_path):
         models.pretrained(tmp_path)
     both = tiny_models.copied(tmp_path, "llama")
     written(both, {QUERY: (16, 2, 32)}, base_model_name_or_path="/moved")
-    with pytest.warns(UserWarning, match="is not applied"):
+    with pytest.raises(ValueError, match="both a model and a PEFT adapter.*ignore_adapter=True"):
         models.pretrained(both)
+    assert "block_0" in models.pretrained(both, ignore_adapter=True)[1]
     assert list(models.load_adapter(both, base=both)[1]) == ["block_0"]
 
 

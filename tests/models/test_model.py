@@ -11,7 +11,7 @@ import pytest
 from flax import linen, nnx
 from helpers.float64 import enable_x64
 
-from jfed import algorithms, data, local, messages, models, run, sampling, tree
+from jfed import algorithms, data, local, models, run, sampling, tree
 from jfed.models import Model, from_linen, from_nnx, from_pair
 
 KEY = jax.random.key(0)
@@ -192,9 +192,9 @@ def test_a_fixed_copy_of_a_parameter_is_refused():
         model.apply(model.init(jax.random.key(1)), jnp.ones((1, 3)))
 
 
-def test_a_change_of_a_fixed_array_warns_that_it_is_lost():
+def test_a_change_of_a_fixed_array_is_refused():
     model = from_nnx(Counting)
-    with pytest.warns(messages.DoubtfulTraining, match="changes calls, which is not part of params"):
+    with pytest.raises(ValueError, match="changes calls, which is not part of params"):
         model.apply(model.init(jax.random.key(0)), jnp.ones((2, 3)))
 
 
@@ -221,9 +221,9 @@ def test_a_linen_module_with_constants_has_the_gradient_that_flax_gives_it():
     chex.assert_trees_all_close(found, expected, rtol=1e-5)
 
 
-def test_a_change_of_a_constant_of_linen_warns_that_it_is_lost():
+def test_a_change_of_a_constant_of_linen_is_refused():
     model = from_linen(LinenBuffered("cache"), jnp.ones((1, 3)))
-    with pytest.warns(messages.DoubtfulTraining, match="changes cache.calls, which is not part of params"):
+    with pytest.raises(ValueError, match="changes cache.calls, which is not part of params"):
         jax.eval_shape(model.apply, model.init(KEY), jnp.ones((2, 3)), KEY)
 
 

@@ -59,11 +59,10 @@ def test_a_model_has_the_head_that_its_files_hold(name, named, changes, head, tm
 
 
 def test_a_head_that_is_not_computed_is_named(tmp_path):
-    with pytest.warns(UserWarning, match="head of BertForMultipleChoice"):
-        model, _ = models.pretrained(
-            tiny_models.copied(tmp_path, "bert_classes", architectures=["BertForMultipleChoice"])
-        )
-    assert model.architecture.head == "none"
+    folder = tiny_models.copied(tmp_path, "bert_classes", architectures=["BertForMultipleChoice"])
+    with pytest.raises(ValueError, match="head of BertForMultipleChoice.*pass classes="):
+        models.pretrained(folder)
+    assert models.pretrained(folder, classes=2)[0].architecture.head == "classes"
 
 
 def test_more_positions_than_the_files_hold_are_refused(tmp_path):
@@ -177,12 +176,10 @@ def test_a_merged_model_and_an_adapter_never_share_a_folder_and_neither_is_lost(
     assert models.load_adapter(tmp_path / "previous_adapter")[1].keys() == params.keys()
 
 
-def test_merging_into_bfloat16_says_when_it_rounds_the_change_away(tmp_path):
+def test_merging_into_a_model_in_bfloat16_keeps_the_change(tmp_path):
     part = models.lora(*tiny_models.load("llama", dtype=jnp.bfloat16))
     params = jax.tree.map(lambda x: 0.01 * x, tiny_models.trained(part))
-    with pytest.warns(UserWarning, match="Give dtype=jnp.float32"):
-        models.save_pretrained(tmp_path, part, params)
-    _, saved = models.pretrained(models.save_pretrained(tmp_path, part, params, dtype=jnp.float32))
+    _, saved = models.pretrained(models.save_pretrained(tmp_path, part, params))
     change = saved["block_0"]["query"]["kernel"] - part.frozen["block_0"]["query"]["kernel"]
     tiny_models.assert_same_logits(change, 2 * params["block_0"]["query"]["a"] @ params["block_0"]["query"]["b"], 0.01)
 

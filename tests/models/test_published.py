@@ -2,7 +2,6 @@
 
 import functools
 import json
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +11,7 @@ import pytest
 from helpers import tiny_models
 from safetensors.numpy import load_file, save_file
 
-from jfed import messages, models, run, tree
+from jfed import models, run, tree
 from jfed.models import _vocabulary
 from jfed.models.published import forward, generation
 
@@ -319,10 +318,10 @@ def test_perplexity_is_the_exponential_of_the_loss_over_all_tokens():
 
 
 def test_a_head_that_is_asked_for_and_not_made_is_reported():
-    with pytest.warns(messages.Notice, match="makes no new head"):
+    with pytest.raises(ValueError, match="makes no new head"):
         models.pretrained(tiny_models.FOLDER / "gpt2", head="classes")
 
 
 def test_a_temperature_without_a_key_is_reported_also_if_it_is_one():
-    with pytest.raises(messages.Notice, match="temperature=1.0 has no effect"), warnings.catch_warnings(action="error"):
+    with pytest.raises(ValueError, match="greedy and has no temperature"):
         models.generate(*tiny_models.load("gpt2"), [[7]], temperature=1.0)

@@ -170,10 +170,10 @@ def toy(block=lambda params, h: h + params[None], leave=lambda params, h, batch:
     )
 
 
-def test_a_layered_model_whose_examples_influence_each_other_gets_a_warning():
+def test_a_layered_model_whose_examples_influence_each_other_is_refused():
     model = toy(lambda params, h: h - h.mean(0, keepdims=True) + params[None])
     method = parallel.on_mesh(model, optax.sgd(RATE), mesh=mesh.make((2,), ("data",)))
-    with pytest.warns(UserWarning, match="in the function `block`, the examples influence"):
+    with pytest.raises(ValueError, match="in the function `block`, the examples influence"):
         jax.eval_shape(lambda: step(method, model.init(KEY)))
 
 

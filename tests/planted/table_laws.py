@@ -38,6 +38,6 @@ FAULTS = [
         "jfed/report/_tables.py",
         "lost.any() or cell in left_out",
         "lost.any()",
-        f"{_LAWS} -k a_row_without_the_uplink",
+        f"{_LAWS} -k a_row_that_ignores_a_default",
     ),
 ]

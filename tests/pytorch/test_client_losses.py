@@ -122,10 +122,10 @@ TERMS = {
 }
 
 
-def stepped(module, function, size, **parts):
+def stepped(module, function, size, *, drop_last=False, **parts):
     """The state after one step of a client that has `size` examples, in a batch of 8."""
     model = models.from_torch(module, X[:2], pretrained=True)
-    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=8)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=8, drop_last=drop_last)
     method = algorithms.build(work, model, loss=algorithms.torch_loss(function), **parts)
     population = data.population({"x": X[:size], "y": Y[:size]}, [size])
     given = sampling.uniform(1, steps=work.steps), population, method.init(model.init(KEY)), KEY
@@ -175,6 +175,11 @@ def test_a_loss_that_counts_the_padding_is_refused(reduced):
 
     with pytest.raises(ValueError, match="copies of one example, which would count in this loss"):
         stepped(Split(), loss, 5)
+    module = Split()
+    wanted = stepped_in_pytorch(
+        module, lambda model, batch: loss(model, copy.deepcopy(module).requires_grad_(False), batch, None), 8
+    )
+    assert_same_state(stepped(module, loss, 8, drop_last=True), wanted)
 
 
 def test_the_global_model_is_the_one_that_was_sent_and_the_context_has_tensors_and_modules():

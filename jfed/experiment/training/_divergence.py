@@ -83,7 +83,7 @@ class Divergence:
         if self._was_widened:
             self._fail(
                 "the secure sum has clipped the update of the last round, which lay beyond its range",
-                "Train more rounds, or give summed_as=privacy.secure_aggregation(largest=1000.0)",
+                "Give it a wider range to begin with, as in summed_as=privacy.secure_aggregation(largest=1000.0)",
             )
         if not self._has_decrypted and self._rounds == self._done:  # after a resume, that may be chance
             self._fail(

@@ -37,7 +37,7 @@ from jfed.experiment.training._training import Goal, start_of
 from jfed.models._inner.methods import TracedVariable
 from jfed.report._cells import TUNING_CURVES, final_summary, seed_folder
 from jfed.report._folder import _plain
-from jfed.report._numbers import best_index, diverged, ending, logarithm, reached
+from jfed.report._numbers import best_index, diverged, logarithm, reached
 from jfed.report.comparison import Grid, read_grid
 from jfed.run import client_state, iterate
 from jfed.run.stream import stream
@@ -86,7 +86,7 @@ def best_on_validation(cell: Cell, goal: Goal) -> tuple[Values, Grid]:
     every = cell.every if needs_curves and cell.rounds % cell.every == 0 else cell.rounds
     cell = cell.for_run(Run(tunes=True))
     grid = _swept(cell.first(), cell.tune, population, validation, goal.client_state, every=every)
-    best = _best(grid, cell, goal, lambda: (population, validation))
+    best = _best(grid, cell, goal)
     if best is None:
         raise ValueError(
             f"compare(tune={cell.tune}): no run ended with a finite {goal.metric}, so all values seem to have "
@@ -129,7 +129,7 @@ def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None
     grid = read_grid(run.folder / "grid.json", seeds)
     if goal.result == "validation":
         goal = goal._replace(metric=f"validation_{goal.metric}")
-    best = cell.pick(grid) if cell.pick else _best(grid, cell, goal, lambda: cell.clients.of_seed(0)) or 0
+    best = cell.pick(grid) if cell.pick else _best(grid, cell, goal) or 0
     if not isinstance(best, int | np.integer) or not 0 <= best < len(grid.settings):
         raise ValueError(
             f"compare(pick): it returned {best!r}, which is not a valid index. Make `pick` return an index into the "
@@ -194,21 +194,8 @@ def _record(run: report.Run, grid: Grid, setting: int, seed: int) -> None:
     report.finish(run, row | summary, show=False)
 
 
-def _best(
-    grid: Grid, cell: Cell, goal: Goal, clients_and_examples: Callable[[], tuple[Population, Tree]]
-) -> int | None:
-    """The best setting. If nothing says whether more is better, that is refused where training lowers the metric."""
-    if goal.order is None and len(grid.settings) > 1:
-        population, examples = clients_and_examples()
-        parts = cell.first().made()
-        state, _ = _started(cell, parts, 0, goal.client_state)
-        untrained = parts.evaluation.means(state, examples, population)[goal.metric]
-        ends = ending(grid.curves[goal.metric], goal.last).mean(1)
-        if np.sum(ends < untrained) > np.sum(ends > untrained):
-            raise ValueError(
-                f"compare(metric={goal.metric!r}): this metric falls during training, and jfed does not know whether "
-                "lower or higher values are better. If lower is better, give order=min, and otherwise order=max."
-            )
+def _best(grid: Grid, cell: Cell, goal: Goal) -> int | None:
+    """The best setting; the plan has refused to choose by a metric without an order."""
     best = best_index(grid.curves, goal.metric, goal.order or max, goal.last)
     if cell.workload.solved is None or goal.order is not min:
         return best

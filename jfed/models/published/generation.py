@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate, messages
+from jfed import _hub, _validate
 from jfed._distributed import _explicit
 from jfed._gpu import compiler
 from jfed.core import Tree
@@ -68,10 +68,9 @@ def generate(
         "generate", "tokens", tokens, "it is the number of new tokens, and 32 make a sentence or two"
     )
     if key is None and temperature == 1.0:
-        messages.warn(
-            messages.Notice,
-            "generate(key=None): without a key, decoding is greedy, so temperature=1.0 has no effect",
-            "To sample tokens, pass key=jax.random.key(0)",
+        raise ValueError(
+            "generate(temperature=1.0): without a key, decoding is greedy and has no temperature. Pass "
+            "key=jax.random.key(0) to sample tokens, or leave the temperature out."
         )
     temperature = 1.0 if temperature is None else temperature
     _validate.positive(
