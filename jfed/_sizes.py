@@ -31,9 +31,6 @@ _EQUAL = 0.1  # the deviation of sizes over their mean, below which clients coun
 
 _current = jax.make_user_context(default_value=None)  # of JAX, so that it keeps the traces of different spreads apart
 
-full_batches = jax.make_user_context(default_value=False)
-"""Whether the loss that is being traced gets no short batch, so that it need not leave out padding rows."""
-
 
 def mean_size(population: Any) -> int:
     """The rows of examples for each client, which shapes tell even if sizes are traced; 0 if that is not known."""

@@ -149,11 +149,12 @@ CONTEXTS = {
     "_programs/_executables.py": 1,
     "_programs/_fixed.py": 1,
     "_programs/_probe.py": 1,
-    "_sizes.py": 2,
+    "_sizes.py": 1,
     "_stopwatch.py": 1,
     "_training/_choices.py": 1,
     "_training/_effects.py": 1,  # a listener, which no computation reads
     "_training/_exchanges.py": 5,
+    "_training/_whole_batches.py": 1,  # which decides only a refusal
     "_training/_influence.py": 1,
     "_training/_stepping.py": 1,
     "_user_code/_purity/__init__.py": 1,

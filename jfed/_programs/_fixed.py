@@ -12,7 +12,7 @@ from typing import Any
 
 import jax
 
-from jfed import _cpu, _marks, _sizes, _validate, messages
+from jfed import _cpu, _marks, _validate, messages
 from jfed._jax import compatibility
 
 _Answers = dict[int, tuple[Any, dict]]  # by the id of a function: the function, and what is known about it
@@ -83,7 +83,7 @@ def traced_once(function: Callable, *, of: Callable | None = None) -> Callable:
         if not all(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves((args, kwargs))):
             return function(*args, **kwargs)  # which may need these values
         batch = next((i for i, x in enumerate(args) if x is _validate.BATCH.get()), None)
-        question = name, _cpu.is_marking(), _sizes.full_batches.value, batch, kinds(args, kwargs)
+        question = name, _cpu.is_marking(), batch, kinds(args, kwargs)
         return once(owner, question, lambda: _inlined(function, batch, args, kwargs))(*args, **kwargs)
 
     return _marks.in_place_of(function, traced_once_fn)

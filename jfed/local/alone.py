@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from jfed import _machine, _reverse, _validate
 from jfed._distributed import _varying
 from jfed._jax import transfers
+from jfed._training import _whole_batches
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 
@@ -74,7 +75,8 @@ def pseudo_gradient(work: ClientWork, shared: Shared, size: jax.Array | int | No
         with jax.ensure_compile_time_eval():
             steps = jnp.asarray(work.steps(jnp.int32(rows)), jnp.int32)
     itself = Cohort(jnp.int32(0), jnp.int32(0), held, steps, jnp.ones(()))
-    carry = jax.lax.fori_loop(
-        0, steps, lambda t, carry: work.step(shared, itself, carry, t), work.start(shared, itself)
-    )
+    with _whole_batches.of(lambda: rows if size is None else 1):
+        carry = jax.lax.fori_loop(
+            0, steps, lambda t, carry: work.step(shared, itself, carry, t), work.start(shared, itself)
+        )
     return work.finish(shared, itself, carry)[0]

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _sizes, _validate, tree
+from jfed import _marks, _validate, tree
 from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
-from jfed._training import _keys, _stepping
+from jfed._training import _keys, _stepping, _whole_batches
 from jfed.core import Cohort, Shared, Tree
 from jfed.local import _terms
 from jfed.statistics import is_running
@@ -27,6 +27,12 @@ Loss = Callable[..., jax.Array | tuple[Any, Any]]
 
 Either may be paired with a dict of terms to log. See `jfed.local`.
 """
+
+_SHORT_BATCH = (
+    "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch is "
+    "filled with copies of one example. Give drop_last=True, which leaves short batches out, or give the loss "
+    "an argument `real`, one bool per row, and ignore the rows where it is False."
+)
 
 
 class Batch(NamedTuple):
@@ -62,8 +68,8 @@ Gradient = Callable[[Shared, Cohort, Tree, Callable[[int], Batch]], Sums]
 the epoch starting over after its last."""
 
 
-def of_loss(loss: Loss, *, drop_last: bool = False) -> Gradient:
-    """The gradient of a loss over the step's own examples; with `drop_last`, no batch of an epoch is short."""
+def of_loss(loss: Loss) -> Gradient:
+    """The gradient of a loss over the step's own examples."""
     _validate.parts("local training", loss=loss)
     takes_real = _validate.takes(loss, "real")
 
@@ -105,11 +111,11 @@ def of_loss(loss: Loss, *, drop_last: bool = False) -> Gradient:
             return Sums(gradient, value, count), terms
 
         # Without an objective of its own, a method has the gradient that all others have.
-        are_full = drop_last and shared is not None and shared.epoch is not None
-        with _sizes.full_batches(are_full):
-            sums, terms = (sums_of if objective else _fixed.traced_once(sums_of, of=loss))(params, examples, real, key)
-        if not (takes_real or are_full):  # after the trace above, which names plainer mistakes
-            _check_filling(without_terms(loss) if terms else loss, params, examples, key)
+        sums, terms = (sums_of if objective else _fixed.traced_once(sums_of, of=loss))(params, examples, real, key)
+        # After the trace above, which names plainer mistakes.
+        if not takes_real and _counts_filling(without_terms(loss) if terms else loss, params, examples, key):
+            factor = _whole_batches.required(real, _SHORT_BATCH)
+            sums = jax.tree.map(lambda x: x * factor.astype(x.dtype), sums)
         return _terms.beside(sums, terms, shared)
 
     return gradient_fn
@@ -162,8 +168,8 @@ def _pair(returned: Any, real: jax.Array) -> tuple[jax.Array, jax.Array]:
     return values, jnp.where(real, _terms.as_count(count), 0) if two else real
 
 
-def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> None:
-    """Refuses a loss in which rows that fill a short batch would change the gradient of others.
+def _counts_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> bool:
+    """Whether rows that fill a short batch would change the gradient of others.
 
     They do if examples influence each other in the loss, or if it measures running statistics of a batch.
     """
@@ -175,14 +181,9 @@ def _check_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) -> 
         rows = jax.tree.leaves(examples)[0].shape[0]
         return [jnp.broadcast_to(x, (rows, *x.shape)) for x in jax.tree.leaves(found)]
 
-    if influence_each_other(loss, params, examples, key) or (
+    return influence_each_other(loss, params, examples, key) or (
         tree.has_running(params) and influence_each_other(measured, params, examples, key)
-    ):
-        raise ValueError(
-            "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch is "
-            "filled with copies of one example. Give drop_last=True, which leaves short batches out, or give the loss "
-            "an argument `real`, one bool per row, and ignore the rows where it is False."
-        )
+    )
 
 
 def training_only(shared: Shared, params: Tree, trained: Tree) -> Shared:

@@ -6,6 +6,7 @@ paper splits a client's examples into batches once, and here every epoch splits 
 Notation: n examples of the client, B batch size.
 """
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ import optax
 
 from jfed import _marks, _origins, _validate, shuffle, statistics, tree
 from jfed._programs._probe import influence_each_other
-from jfed._training import _keys, _linked, _optimizer
+from jfed._training import _keys, _linked, _optimizer, _whole_batches
 from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms, poisson
@@ -118,7 +119,7 @@ def sgd(
     _validate.flags("sgd", keep_optimizer=keep_optimizer, drop_last=drop_last, shuffle=shuffle)
     given = None if batches is None else table_of("sgd", batches, batch_size)
     batching = Batching(batch_size, drop_last=drop_last, shuffle=shuffle, given=given)
-    plain = _sgd(of_loss(loss, drop_last=drop_last), client_optimizer("sgd", optimizer), batching, epochs)
+    plain = _sgd(of_loss(loss), client_optimizer("sgd", optimizer), batching, epochs)
     if keep_optimizer:
         plain = keeping("sgd", plain)
     if augment is None:
@@ -204,7 +205,8 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: B
             place, real = batching.places(shared, client, carry.order, t + ahead, batches, epoch)
             return _batch(shared, client, client.start + place, real, t, ahead)
 
-        sums = sums_of(shared._replace(epoch=epoch), client, carry.params, batch)
+        with _whole_batches.of(lambda: batching.size) if batching.drop_last else contextlib.nullcontext():
+            sums = sums_of(shared._replace(epoch=epoch), client, carry.params, batch)
         carry = carry._replace(loss=_terms.with_batch(carry.loss, sums), examples=carry.examples + sums.examples)
         return _descend(optimizer, shared, client, carry, sums, epoch, t, last=t + 1 >= client.steps)
 

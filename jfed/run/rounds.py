@@ -21,7 +21,7 @@ from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit, _varying
 from jfed._jax import compatibility, transfers
 from jfed._storage import _snapshots
-from jfed._training import _declaration, _needs, _undeclared
+from jfed._training import _declaration, _needs, _undeclared, _whole_batches
 from jfed._training._keys import of_round as keys_of_round
 from jfed._training._optimizer import unshared
 from jfed._user_code import _purity
@@ -106,7 +106,7 @@ def scan_rounds(
     state = unshared(state, (population, key, start, examples)) if donate else state
     before = _validate.EXAMPLES.set(getattr(population, "examples", None))
     try:
-        with _validate.Briefly(), _sizes.using(_sizes.of_run(population)):
+        with _validate.Briefly(), _sizes.using(_sizes.of_run(population)), _whole_batches.of(lambda: population.size):
             state, log, evaluation, _ = program(
                 algorithm, sampler, metrics, report, rounds, every, population, state, key, first, examples
             )
@@ -346,7 +346,7 @@ def iterate(
             stretch = min(every - done % every, rounds - done)
             before = _validate.EXAMPLES.set(getattr(population, "examples", None))
             try:
-                with _validate.Briefly(), _sizes.using(spread):
+                with _validate.Briefly(), _sizes.using(spread), _whole_batches.of(lambda: population.size):
                     now, metrics, _, end = program(
                         algorithm,
                         sampler,

@@ -112,9 +112,8 @@ def test_the_network_sorts_all_zeros_and_ones_so_it_sorts_everything(n):
 
 @COUNTS
 @pytest.mark.parametrize(("f", "keep"), [(1, 1), *further((0, 1), (7, 1), (1, 4), (3, 2), (2, 100))])
-@pytest.mark.filterwarnings("ignore:multi_krum.*it gets at most")
 def test_krum_takes_the_messages_with_the_least_scores(clients, f, keep):
-    agg = aggregate.multi_krum(f, keep) if keep > 1 else aggregate.krum(f)
+    agg = aggregate.multi_krum(f, min(keep, clients)) if keep > 1 else aggregate.krum(f)
     for seed in range(20):  # as few messages tell one number of neighbours from another
         x = messages(clients, seed=seed)
         best = np.argsort(numpy_krum_scores(x, f), kind="stable")[:keep]

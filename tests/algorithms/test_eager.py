@@ -140,7 +140,9 @@ FURTHER += [("scaffold", "all three, on data and messages")]
 def test_it_equals_the_built_in_method_with_equal_bytes(method, beside):
     (own, built_in), (work, options) = PAIRS[method], OPTIONS[beside]
     options = options | {"num_clients": CLIENTS}
-    log, expected = assert_equal_methods(own(work, **options), built_in(work, client_map=clients.lanes(1), **options))
+    sampler = availability.dropout(sampling.uniform(4, steps=WORK.steps), 0.3) if beside == "central DP" else SAMPLER
+    methods = own(work, **options), built_in(work, client_map=clients.lanes(1), **options)
+    log, expected = assert_equal_methods(*methods, sampler=sampler)
     if (method, beside) == ("fedavg", "nothing"):
         assert np.isfinite(log["loss"]).any() and np.array_equal(log["steps"], expected["steps"])
 

@@ -283,7 +283,7 @@ def _with_variance(params, x, key):
     z = jnp.tanh(x @ params["body"])
     if key is not None:
         old = params["variance"].value
-        z = statistics.measure(z, old, 0.1 * old + 1e-3 * jnp.mean(x**2))
+        z = statistics.measure(z, old, 0.1 * old + 1e-3 * jnp.mean(params["body"] ** 2))
     return z, problem.logits(params["head"], z)
 
 
@@ -297,7 +297,6 @@ MIXING = {
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*a short batch is filled")
 @pytest.mark.parametrize("name", MIXING)
 def test_running_variances_of_mixed_models_stay_above_zero_under_a_lossy_uplink(name):
     work = local.sgd(models.cross_entropy(TRACKING), optax.sgd(RATE), batch_size=4, epochs=2)

@@ -120,6 +120,7 @@ def test_a_comparison_follows_the_same_draws_and_says_so(tmp_path, by):
         {"protocol": protocols.Protocol(name="theirs", values=RECIPE | draws)} if by == "protocol" else RECIPE | draws
     )
     options |= {"num_clients": ..., "cohort": ..., "rounds": 5, "keep_models": True, "start_from": problem.PARAMS}
+    options |= {"may_diverge": True}  # some clients have less than a batch
     examples = {"model": MODEL, "train": problem.POPULATION, "test": problem.POPULATION.examples}
     result = small_comparisons.compared(["fedavg"], tmp_path / "out", **examples, **options)
     problem.close(experiment.load_model(tmp_path / "out", "fedavg", model=MODEL)[1], weights[-1])

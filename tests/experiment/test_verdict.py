@@ -33,7 +33,7 @@ def recorded(folder, *, overflows=lambda client, round: False, server=None, coho
 def test_a_client_that_never_counts_is_an_error_after_the_run_is_saved(cohort, tmp_path):
     with pytest.raises(ValueError, match="a client does not count.*may_diverge=True"):
         recorded(tmp_path, overflows=lambda client, round: client == 4, cohort=cohort)
-    assert report.read_run(tmp_path).metrics["round"][-1] == 12
+    assert report.rows(tmp_path)[-1]["round"] == 12
 
 
 def test_a_client_that_overflows_now_and_then_is_no_error(tmp_path):

@@ -7,7 +7,7 @@ import optax
 import problem
 import pytest
 
-from jfed import algorithms, data, local, sampling, statistics
+from jfed import algorithms, data, local, run, sampling, statistics
 from jfed.core import Population
 
 RNG = np.random.default_rng(0)
@@ -115,3 +115,19 @@ def test_with_drop_last_such_a_loss_needs_no_real_except_for_a_gradient_over_all
     cohort = sampling.full(steps=work.steps)(population, jax.random.key(0), 0)
     with pytest.raises(ValueError, match="influence each other"):
         jax.eval_shape(method.round, method.init(W), cohort, jax.random.key(0))
+
+
+def test_it_trains_on_clients_that_the_batch_size_divides_and_never_counts_another():
+    work = local.sgd(lambda w, batch, key: normalised(w, batch, key), optax.sgd(1.0), batch_size=5)
+    method, sampler, key = algorithms.fedavg(work), sampling.full(steps=work.steps), jax.random.key(0)
+    population, right = data.population(X, [5]), W - jax.grad(lambda w: normalised(w, X, None).mean())(W)
+    state, _ = method.round(method.init(W), sampler(population, key, 0), key)
+    for found in (state.params, local.train(work, W, X, key)):
+        np.testing.assert_allclose(found, right, rtol=1e-4, atol=1e-5)
+
+    def after(size):
+        own = population._replace(size=jnp.array([size], jnp.int32))
+        return run.scan_rounds(method, sampler, own, method.init(W), key, rounds=1)
+
+    np.testing.assert_allclose(after(5)[0].params, right, rtol=1e-4, atol=1e-5)
+    assert after(4)[1]["dropped"] == 1

@@ -19,7 +19,6 @@ from jfed.models._inner import auxiliary
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
 X, Y = RNG.normal(size=(8, 4)).astype("float32"), np.arange(8) % 3
 BATCH, SGD = {"x": X, "y": Y}, optax.sgd(0.1)
-NO_SHORT_BATCH = pytest.mark.filterwarnings("ignore:.*examples of a batch influence each other")
 
 
 class Experts(nn.Module):
@@ -204,7 +203,6 @@ def test_a_mesh_trains_as_a_plain_loop(axes):
 LOSSES = {"logits": lambda batch, _: batch.loss, "layers": lambda batch, _: batch.loss_of(batch.layers["head"].output)}
 
 
-@NO_SHORT_BATCH
 @pytest.mark.parametrize("reads", LOSSES)
 def test_a_built_method_trains_as_a_plain_loop(reads):
     model, params = adapted()
@@ -215,7 +213,6 @@ def test_a_built_method_trains_as_a_plain_loop(reads):
     assert_close(method.params(state), after_steps(params, 2))
 
 
-@NO_SHORT_BATCH
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"standardise": True, "precision": "bfloat16"}, {"tasks": [[0, 1], [2]]}], ids=str)
 def test_a_comparison_trains_by_it(options, tmp_path):

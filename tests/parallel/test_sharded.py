@@ -73,7 +73,7 @@ def test_an_optimizer_is_given_the_loss_and_gradients_that_passed_the_all_reduce
     def update(updates, state, params=None, *, value):
         return jax.tree.map(lambda g: -value * g, updates), state + 1
 
-    def doubling(x, axis):
+    def doubling(x, axis, *, key):  # which declares that it is no sum
         return jax.tree.map(lambda t: 2 * t, psum(x, axis))
 
     optimizer = optax.GradientTransformationExtraArgs(lambda params: jnp.asarray(0.0), update)  # a weak type
@@ -81,8 +81,7 @@ def test_an_optimizer_is_given_the_loss_and_gradients_that_passed_the_all_reduce
     params, round_fn = meshes.params("residual"), jax.jit(method.round)
     state = method.init(params)
     assert not any(x.weak_type for x in jax.tree.leaves(state))
-    with pytest.warns(UserWarning, match="does not sum"):
-        after, _ = round_fn(state, meshes.BATCH, meshes.KEY)
+    after, _ = round_fn(state, meshes.BATCH, meshes.KEY)
     end, loss = jax.device_get(meshes.alone("pipe_data_tensor"))
     close(jax.jit(method.params)(after), jax.tree.map(lambda w, e: w + 2 * loss * (e - w), params, end), 5e-5)
     round_fn(after, meshes.BATCH, meshes.KEY)

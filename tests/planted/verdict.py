@@ -44,11 +44,11 @@ FAULTS = [
         f"{_TESTS} -k without_privacy",
     ),
     Fault(
-        "short batches: drop_last also covers a gradient over all examples",
-        "jfed/local/gradients.py",
-        " and shared.epoch is not None",
-        "",
-        "tests/local/test_short_batches.py -k with_drop_last",
+        "short batches: a program that was traced for whole batches trains on a short one",
+        "jfed/_training/_whole_batches.py",
+        "1, jnp.nan)",
+        "1, 1.0)",
+        "tests/local/test_short_batches.py -k that_the_batch_size_divides",
     ),
     Fault(
         "from_torch: a copy's functions hold the original's layers",

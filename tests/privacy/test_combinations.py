@@ -291,7 +291,6 @@ COMPARING = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:.*a short batch is filled")
 @pytest.mark.parametrize("loss", COMPARING)
 def test_noise_for_examples_refuses_a_loss_that_compares_them(loss):
     work = privacy.private_examples(

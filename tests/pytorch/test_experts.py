@@ -100,7 +100,6 @@ def test_a_mesh_trains_as_pytorch_does(where):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*examples of a batch influence each other")  # no batch is short
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_a_round_of_mapped_clients_is_that_of_a_pytorch_loop(is_sharded):
     module, model, loss = mixtral()

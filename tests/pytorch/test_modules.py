@@ -14,7 +14,7 @@ import torch
 from pytorch.nets import Calling, Net, X
 from torch import nn
 
-from jfed import messages, models, statistics, tree
+from jfed import models, statistics, tree
 from jfed.models._from_torch import recording
 
 KEY = jax.random.key(0)
@@ -171,13 +171,13 @@ def test_weights_that_were_set_are_kept_and_a_note_says_so(name, capsys):
     assert "Every seed starts from the weights" in capsys.readouterr().err
 
 
-def test_a_copy_keeps_its_weights_and_a_frozen_copy_of_drawn_ones_is_doubted():
+def test_a_copy_keeps_its_weights_and_a_frozen_copy_of_drawn_ones_is_refused():
     def with_teacher():
         return nn.Sequential(student := nn.Linear(3, 3), copy.deepcopy(student).requires_grad_(False))
 
     module = copy.deepcopy(nn.Linear(3, 3))
     close(models.from_torch(module, ROWS).init(KEY)["weight"], module.weight)
-    with pytest.warns(messages.DoubtfulModel, match="1.weight is a frozen copy of 0.weight"):
+    with pytest.raises(ValueError, match="1.weight is a frozen copy of 0.weight"):
         models.from_torch(with_teacher, ROWS)
 
 
@@ -224,7 +224,7 @@ def test_a_state_in_attributes_and_a_hook_on_a_parameter_are_noticed():
 
     with pytest.raises(ValueError, match="keeps a state"):
         models.from_torch(Calling(remembering), ROWS)
-    with pytest.warns(messages.DoubtfulModel, match="attribute steps"):
+    with pytest.raises(ValueError, match="attribute steps"):
         models.from_torch(Calling(lambda m, x: setattr(m, "steps", m.steps + 1) or x, steps=0), ROWS)
     with pytest.raises(ValueError, match="momentum"):
         models.from_torch(nn.BatchNorm1d(3, momentum=None), ROWS)

@@ -17,7 +17,9 @@ from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
 from jfed._jax import compatibility, programs, transfers, unread
 from jfed._programs import _executables
+from jfed._training import _whole_batches
 from jfed._user_code import _purity
+from jfed.core import Cohort
 
 _KEPT = 64
 """Number of cut programs that a function keeps; the one that was not used for longest goes first."""
@@ -198,7 +200,9 @@ class _JittedRound(Jitted):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not _is_in_round.get():
             _reverse.note_round()  # also if JAX has kept its trace
-            return super().__call__(*args, **kwargs)
+            cohorts = [x for x in (*args, *kwargs.values()) if isinstance(x, Cohort)]
+            with _whole_batches.of(lambda: cohorts[0].size) if cohorts else contextlib.nullcontext():
+                return super().__call__(*args, **kwargs)
         _check_on_device(jax.tree.leaves((args, kwargs)))
         return self._within_round(*args, **kwargs)
 

@@ -1,6 +1,7 @@
 """Traces a cell before anything is written or trained, so that mistakes show at once."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from jfed._distributed import _closures, _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest
 from jfed._programs import _inventory
-from jfed._training import _declaration, _effects, _linked, _needs
+from jfed._training import _declaration, _effects, _linked, _needs, _whole_batches
 from jfed._user_code import _purity
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, _described, _spelling, registry
@@ -101,7 +102,8 @@ def traced(cell: Cell, metric: str, last: float) -> Traced:
             checks.check(one.threat, one.by_name(), is_uniform="sampler" not in {*one.given, *one.declared.usual})
         before = _validate.EXAMPLES.set(population.examples)  # for the checks of labels, which a grid would not make
         try:
-            floats, parts, run = _with_most_arguments(one, parts, population, test)
+            with _whole_batches.of(functools.partial(getattr, population, "size")):
+                floats, parts, run = _with_most_arguments(one, parts, population, test)
         finally:
             _validate.EXAMPLES.reset(before)
         program, state, means, calls_host, events = run

@@ -11,6 +11,7 @@ from jax.sharding import Mesh
 
 from jfed import _machine, _sizes, _stopwatch, mesh, messages, report
 from jfed._distributed import _processes
+from jfed._training import _whole_batches
 from jfed.experiment import _released
 from jfed.experiment.folder import _facts, _folder, _logs
 from jfed.experiment.training import _grids, _keeping, _reuse, _seeds, _training
@@ -125,6 +126,7 @@ def _working_on(task: Task, run: report.Run, activity: str) -> Iterator[None]:
         _stopwatch.doing(activity, task.cell.title),
         task.fixed.declared(),
         _sizes.using(task.spread),
+        _whole_batches.of(lambda: task.cell.clients.of_seed(0)[0].size),
     ):
         yield
 

@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _sizes, _stopwatch, _torch
+from jfed import _stopwatch, _torch
+from jfed._training import _whole_batches
 from jfed._user_code import _python_state, _variables
 from jfed.core import Tree
 from jfed.models._from_torch import agreement, exporting, graph, initial, lines, padding, probe, trial
@@ -155,11 +156,11 @@ class _Loss:
             caller = exporting.Caller(self._module, self._results)
             return graph.Graph(caller, self._example(rows), self._converted.table)
 
-    def _padded(self, training: bool, rows: int) -> Callable:
-        """The graph that leaves out padding rows."""
+    def _padded(self, training: bool, rows: int) -> tuple[Callable, str]:
+        """The graph that leaves out padding rows; or the plain one, with the refusal of a short batch."""
         plain = self.graph(training, rows)
         if rows == 1:
-            return plain
+            return plain, ""
         try:
             padded = padding.Padded(functools.partial(self.graph, training), rows)
             if not plain.draws:
@@ -167,12 +168,12 @@ class _Loss:
             elif training and not self.graph(False, rows).draws:  # it has dropout
                 self._check_short_batch(padding.Padded(functools.partial(self.graph, False), rows), False, rows)
         except (padding.Unmasked, lines.NotConverted) as error:
-            raise ValueError(
+            return plain, (
                 "torch_loss: a short batch is padded with copies of one example, which would count in this loss. jfed "
                 f"cannot exclude them, since {str(error).removeprefix('from_torch: ').partition('. ')[0]}. Reduce over "
                 "the batch only with sum, mean or a matrix product, or give drop_last=True."
-            ) from None
-        return padded
+            )
+        return padded, ""
 
     def _check_short_batch(self, padded: padding.Padded, training: bool, rows: int) -> None:
         """Compares the loss of a padded batch with PyTorch's for its real rows."""
@@ -231,8 +232,10 @@ class Losses:
             old |= {name: x for name, x in named.items() if name in updates and copy.is_trained}
             arrays |= named if copy.is_trained else jax.lax.stop_gradient(named)
         arrays, inputs = agreement.guarded(loss.doubts, training, arrays | jax.lax.stop_gradient(old), inputs)
-        program = loss.graph if _sizes.full_batches.value else loss.padded
-        (value, *terms), new = program(training, rows)(arrays, inputs, key, real | ~jnp.any(real))
+        program, refusal = loss.padded(training, rows)
+        (value, *terms), new = program(arrays, inputs, key, real | ~jnp.any(real))
+        if refusal:
+            value *= _whole_batches.required(real, refusal).astype(value.dtype)
         if old:
             value = measure(value, old, {name: new[name] for name in old})
         return value, dict(zip(loss.terms, terms, strict=True))
