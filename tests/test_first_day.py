@@ -148,11 +148,10 @@ def test_fewer_outputs_than_classes_are_refused_before_compiling(call):
         call()
 
 
-@pytest.mark.filterwarnings("error:cross_entropy")
-def test_iterate_warns_of_fewer_outputs_too():
+def test_iterate_refuses_fewer_outputs_too():
     method = algorithms.fedavg(local.sgd(models.cross_entropy(FEWER), optax.sgd(0.1), batch_size=4))
     clients = data.population({"x": X, "y": Y}, [2, 4])
-    with pytest.raises(UserWarning, match="Give the model 3 outputs"):
+    with pytest.raises(ValueError, match="Give the model 3 outputs"):
         next(run.iterate(method, SAMPLER, clients, method.init(zeros(FEWER)), KEY, rounds=1))
 
 

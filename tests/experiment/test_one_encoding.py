@@ -57,7 +57,7 @@ def by_every_route(table, folder):
     check(*by_site, **LABEL)
     check(files[0], {"x": shuffled(routes.features(table.train, table.test), rng), "y": test.outcome}, **LABEL)
     check(first, data.read_table({name: test[name].to_numpy() for name in shuffled(test, rng)}, like=first))
-    check(files[0], 0.2, lambda cell: cell.clients.validation, validation=shuffled(test, rng), **LABEL)
+    check(*files, lambda cell: cell.clients.validation, validation=shuffled(test, rng), **LABEL)
     check(*(written(rows, folder / f"{i}.csv", rng) for i, rows in enumerate(table[:2])), client="site", **LABEL)
     for split, rows in ("train", table.train), ("test", table.test):
         (folder / "sites").mkdir(exist_ok=True)

@@ -235,7 +235,7 @@ def test_a_model_takes_no_moments_from_clients_that_are_held_out_or_forgotten(un
 
 def test_the_moments_of_a_graph_leave_out_the_clients_to_forget():
     values = {"train": SMALL, "test": None, "model": "gcn:4", "num_clients": ..., "rounds": 5, "every": ...}
-    [cell] = cells_of([algorithms.retrain], forget=[0], standardise=True, **values)
+    cell, _ = cells_of([algorithms.retrain], forget=[0], standardise=True, **values)
     train = cell.clients.train
     others = np.asarray(train.examples["x"].ids)[data.owner(train) != 0]
     np.testing.assert_allclose(train.examples["x"].store.graph.x[others].mean(0), 0, atol=1e-5)

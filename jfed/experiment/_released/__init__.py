@@ -64,7 +64,8 @@ def as_begun(cell: Cell, stored: Description, faults: list[str]) -> Cell:
     is_heterofl = getattr(cell.method, "func", cell.method) is algorithms.heterofl
     if stored.begun_in <= _LAST_WITH_CLOSURES and is_heterofl and "rescale" in _by_name.takes(cell.method) - cell.given:
         cell = cell.with_values({"rescale": False})
-    if stored.begun_in == 3 and stored.blueprint is not None:
+    has_seen_tests = cell.clients.are_fitted and not stored.same_test
+    if stored.blueprint is not None and (has_seen_tests or (stored.begun_in == 3 and cell.clients.have_test_sets)):
         cell = _with_stored_statistics(cell, stored.blueprint)
     if cell.workload.origin and stored.blueprint and stored.blueprint.inputs and not cell.workload.blueprint.inputs:
         # A loaded model was standardised once more.
@@ -75,11 +76,10 @@ def as_begun(cell: Cell, stored: Description, faults: list[str]) -> Cell:
 def _with_stored_statistics(cell: Cell, stored: Blueprint) -> Cell:
     """Format 3 also took the moments of labels from held-out clients, and all moments from the clients to forget.
 
-    Its runs keep them, so that their checkpoints and models stay valid; `_revisions` puts the second kind in doubt.
+    Later releases took them from test rows too. Such runs keep them, so that their checkpoints and models stay valid;
+    `_revisions` refuses them until that is accepted.
     """
     workload = cell.workload
-    if not workload.clients.have_test_sets:
-        return cell
     pairs = {name: (getattr(stored, name), getattr(workload.blueprint, name)) for name in ("inputs", "targets")}
     statistics = {name: old for name, (old, new) in pairs.items() if old and new and old != new}
     return cell.with_workload(workload.with_blueprint(statistics)) if statistics else cell
