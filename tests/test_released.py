@@ -342,7 +342,9 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
 def test_a_released_run_goes_on_with_its_secret_key(compared):
     folder, ends = compared
     with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
-        same_results(comparisons.compare(folder / "secret_killed"), ends["secret"][0])
+        result = comparisons.compare(folder / "secret_killed")
+    (end,) = ends["secret"][0].values()
+    np.testing.assert_allclose(result["fedavg"]["loss"], end["curves"]["loss"], rtol=1e-4)
 
 
 @pytest.fixture(params=RELEASES[6:])

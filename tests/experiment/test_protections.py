@@ -66,16 +66,15 @@ def test_compression_saves_simulated_time(tmp_path):
     assert result["signs"]["simulated_seconds"][0, -1] == 22 and "a given fleet" in result.caption
 
 
-@pytest.mark.parametrize(
-    "values, message",
-    cases(
-        ({"learning_rate": 1000.0}, "clipped numbers that lay beyond its range"),
-        further=[({"deadline": 1e-3}, "discarded the rounds")],
-    ),
-)
-def test_a_secure_sum_that_loses_the_updates_warns(values, message, tmp_path):
-    with pytest.warns(messages.DoubtfulTraining, match=message):
-        compared(["fedavg"], tmp_path, secure_sum=2, rounds=2, **values)
+def test_a_secure_sum_widens_its_range_for_large_updates(tmp_path):
+    curves = compared(["fedavg"], tmp_path, secure_sum=2, rounds=3, every=1, learning_rate=100.0)["fedavg"]
+    assert curves["widened"][0].tolist() == [1, 0, 0] and not curves["saturated"][0, 1:].any()
+
+
+@pytest.mark.slow
+def test_a_secure_sum_that_discards_every_round_ends_in_an_error(tmp_path):
+    with pytest.raises(ValueError, match="discarded"):
+        compared(["fedavg"], tmp_path, secure_sum=2, rounds=2, deadline=1e-3)
 
 
 def test_the_caption_names_what_functions_have_added():
