@@ -78,6 +78,11 @@ def test_a_secure_sum_that_loses_the_updates_is_an_error(values, message, tmp_pa
         compared(["fedavg"], tmp_path, secure_sum=2, rounds=2, **values)
 
 
+def test_a_secure_sum_widens_its_range_for_large_updates(tmp_path):
+    curves = compared(["fedavg"], tmp_path, secure_sum=2, rounds=3, every=1, learning_rate=100.0)["fedavg"]
+    assert curves["widened"][0].tolist() == [1, 0, 0] and not curves["saturated"][0, 1:].any()
+
+
 def test_the_caption_names_what_functions_have_added():
     def timed(work, **options):
         return systems.clocked(

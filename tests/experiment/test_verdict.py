@@ -104,7 +104,7 @@ def test_only_a_regression_without_privacy_or_a_given_rate_takes_its_rate_from_t
 
     assert rate() < 1e-3
     assert rate(learning_rate=0.05) == rate(wide | {"y": TRAIN["y"]}) == rate(wide | {"x": TRAIN["x"]}) == 0.05
-    assert rate(privacy="local:8") == 0.05
+    assert rate(privacy="local:8", public_data=wide) == 0.05
 
 
 FLIGHTS = {"label": "minutes", "task": "regression", "client": "airline", "test": 0.2}
