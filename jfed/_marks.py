@@ -79,8 +79,7 @@ class Marks(Interface):
     rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
     poisons: Any = None  # of a malicious work's `finish`: what its attack does to a client in plain Python
-    covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`
-    mechanism: Any = None  # of the part of a `privacy.Mechanism` that adds its noise: the whole mechanism
+    covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`; of the noisy part of a mechanism: that
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 

@@ -144,7 +144,8 @@ class _Reader:
         if not (callable(value) or isinstance(value, tuple | list)) and package_of(value) != "jfed":
             return
         for part in value if isinstance(value, tuple) else [value]:
-            self.mechanism = self.mechanism or (_marks.of(part).mechanism if callable(part) else None)
+            if callable(part) and isinstance(covered := _marks.of(part).covered, mechanisms.Mechanism):
+                self.mechanism = covered
         if origin := _origins.of(value):
             factory = _origins.public_name(origin.factory)
             self.parts[group].append(factory)

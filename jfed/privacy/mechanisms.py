@@ -144,11 +144,11 @@ def mechanism(
     run = Run(rounds, len(size), cohort or len(size), has_state, secure, apart, counted, server)
     made = calibrated(budget, work, size, run).mechanism
     if made.work.by_example:  # so that a node finds its budget in its method
-        _marks.add(made.work.step, mechanism=made)
+        _marks.add(made.work.step, covered=made)
     elif made.uplink is not None:
-        _marks.add(made.uplink.update, mechanism=made)
+        _marks.add(made.uplink.update, covered=made)
     elif made.summed_as is not None:
-        _marks.add(made.summed_as.encode, mechanism=made)
+        _marks.add(made.summed_as.encode, covered=made)
     return made
 
 

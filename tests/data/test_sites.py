@@ -71,7 +71,7 @@ def test_a_file_for_each_site_is_the_pooled_file_with_a_column_of_sites(heart, t
         ({"age": [1, 2], "y": ["a", "b"]}, "site 'south' lacks the column 'ward', which site 'north' has"),
         ({"age": [1], "ward": ["a"], "bmi": [2], "y": ["a"]}, "site 'north' lacks the column 'bmi'"),
         ({"age": ["old"], "ward": ["a"], "y": ["a"]}, "'north' has numbers in the column 'age', and site 'south'"),
-        ({"age": [1], "ward": ["ea st"], "y": ["a"]}, "site 'south' has 'ea st' in the column 'ward'"),
+        ({"age": [1], "ward": ["east."], "y": ["a"]}, "site 'south' has 'east.' in the column 'ward'"),
         ({"age": [1], "ward": ["east"], "y": [1]}, "site 'south' has numbers in the column 'y'"),
     ],
 )
@@ -81,7 +81,7 @@ def test_sites_that_do_not_fit_are_named_with_the_column(south, message):
 
 
 def test_sites_may_write_a_category_or_a_class_in_another_letter_case():
-    north, south = {"ward": ["east", "west"], "y": ["no", "yes"]}, {"ward": ["WEST", "EAST"], "y": ["Yes", "No"]}
+    north, south = {"ward": ["east", "west"], "y": ["ill", "well"]}, {"ward": ["WEST", "EAST"], "y": ["Well", "Ill"]}
     rules = _sites.rules_of(summaries(north=north, south=south))
     read = [data.read_table(pd.DataFrame(own), like=rules).examples for own in (north, south)]
     same(read[0], jax.tree.map(np.flipud, read[1]))
