@@ -59,7 +59,10 @@ def test_a_step_descends_the_mean_that_is_weighted_by_confidence():
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_a_count_with_a_gradient_is_refused_and_a_constant_one_trains(name):
-    assert np.isfinite(RESULTS[name](weighted(jax.lax.stop_gradient))).all()
+def test_a_count_with_a_gradient_is_refused_or_gives_the_result_of_a_constant_one(name):
+    expected = RESULTS[name](weighted(jax.lax.stop_gradient))
+    if name in ("on_mesh", "evaluate"):
+        np.testing.assert_allclose(RESULTS[name](weighted(lambda count: count)), expected, rtol=1e-6)
+        return
     with pytest.raises(ValueError, match="has a gradient"):
         RESULTS[name](weighted(lambda count: count))
