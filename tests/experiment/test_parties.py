@@ -60,7 +60,7 @@ def test_a_party_alone_reads_only_its_columns():
 @pytest.mark.slow
 def test_a_file_has_its_parties_by_the_names_of_its_columns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    rows = [f"{'' if i == 3 else i % 7},{'abc'[i % 3]},{i % 5},{i % 2}" for i in range(200)]
+    rows = [f"{'' if i % 40 == 3 else i % 7},{'abc'[i % 3]},{i % 5},{i % 2}" for i in range(200)]
     (tmp_path / "people.csv").write_text("\n".join(["age,job,age group,buys", *rows]))
     words = "--data people.csv --label buys --rounds 1 --seeds 1 --model mlp:4 --embedding 3 --out run"
     command.compare(

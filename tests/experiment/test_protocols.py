@@ -123,8 +123,10 @@ def test_pfllib_scales_pixels_to_lie_between_minus_one_and_one_unless_they_do():
     np.testing.assert_allclose(cell.model.apply((), x), 2 * x - 1, atol=1e-6)
     assert "between -1 and 1" in caption_of([cell])
     assert cell_of("pfllib", train=IMAGES | {"x": 2 * x - 1}, test=None, model=identity).model is identity
-    by_moments = cell_of("pfllib", train=IMAGES, test=None, model=identity, standardise=True)
-    np.testing.assert_allclose(by_moments.blueprint.inputs, blueprints.moments(IMAGES))
+    by_moments = cell_of(
+        "pfllib", train=IMAGES, test=None, model=identity, standardise=True, partition="iid", num_clients=2
+    )
+    np.testing.assert_allclose(by_moments.blueprint.inputs, blueprints.moments(by_moments.clients.of_seed(0)[0]))
 
 
 def test_a_client_has_some_ways_with_the_same_number_of_shots():
