@@ -74,7 +74,7 @@ def _split(key: jax.Array, shape: tuple[int, ...]) -> jax.Array:
     return _blocks(key, counters, _OF_SPLITTING)[:, :WORDS].reshape(*shape, WORDS)
 
 
-def _fold_in(key: jax.Array, data: jax.Array) -> jax.Array:
+def _fold_in(key: jax.Array, data: jax.Array | int) -> jax.Array:
     return _blocks(key, jnp.asarray(data, jnp.uint32)[None], _OF_FOLDING)[0, :WORDS]
 
 

@@ -108,6 +108,7 @@ def write(
         if adapted is not None:
             model_of = functools.partial(compiler.jit(adapted), (params(), population, jax.random.key(0)))
         else:
+            assert algorithm.personal is not None
             is_on_host = _offload.holds(state) or _snapshots.holds(state)
             model_of = functools.partial(algorithm.personal if is_on_host else compiler.jit(algorithm.personal), state)
         add = files.enter_context(_writing(folder / OF_CLIENTS)) if apart else add

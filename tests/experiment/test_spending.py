@@ -105,7 +105,7 @@ OWN_NOISE = {"uplink": privacy.local_gaussian(clip=1.0, noise=1.0), "rounds": 1}
 
 @pytest.mark.parametrize("given", cases(CENTRAL, further=[OWN_NOISE]))
 def test_a_kept_model_has_secret_noise_and_nothing_exact_beside_it(given, tmp_path):
-    first, _ = (compared(["fedavg"], tmp_path / name, keep_models=True, **given) for name in "ab")
+    first, _ = (compared(["fedavg"], tmp_path / name, keep_models=True, secret=None, **given) for name in "ab")
     assert np.all(kept_model(tmp_path / "a") != kept_model(tmp_path / "b"))
     assert not {"train_loss", "clipped", "clients_mean"} & first["fedavg"].keys()
     assert not list(tmp_path.rglob("labels_by_client.csv")) and not list(tmp_path.rglob("checkpoints"))

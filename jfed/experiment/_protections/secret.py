@@ -25,7 +25,7 @@ FILE = ".secret.json"
 
 def for_kept_model(cell: Cell, keep_models: bool | None, *, was_secret: bool) -> Cell:
     """Gives a cell with seeded noise a secret key instead, if it is to keep its model or its stored runs have one."""
-    if "secret" in cell.protections:  # it is False
+    if "secret" in cell.protections and cell.values["secret"] is not None:  # it is False
         if keep_models:
             raise ValueError(
                 f"compare(secret=False, keep_models=True): the noise of {cell.label} would come from its seed, so its "
