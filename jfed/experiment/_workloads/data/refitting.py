@@ -3,6 +3,7 @@
 Notation: E rows, F features. The windows of a series have a last feature beyond those of the rules, their label.
 """
 
+import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
@@ -32,7 +33,7 @@ def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False, site
 
     With the `sites` of the rows, [E] in order, the categories are those that the sites of a deployed study would share.
     """
-    x = x.reshape(-1, x.shape[-1])
+    x = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
     columns: dict[str, Any] = {}
     gaps, dropped, filled, unknown, place = [], [], {}, {}, 0
     for name in rules.parties["x"]:
