@@ -297,15 +297,13 @@ def faults_of(name, release):
         return "the variables that your functions read"
     if name == "table":
         return "without the test examples"
-    if (name, release) == ("personal", "3ddd1f5"):
-        return "its runs (keep .* local|have no epoch)"
-    return {"flax_remat": "hidden/kernel.* for the head", "forget": "leave out the clients to forget"}.get(name)
+    return {"flax_remat": "hidden/kernel.* for the head", "forget": "fits scaling", "table": "fits scaling"}.get(name)
 
 
 def resumed(folder, release, **changes):
     """Resumes a folder; one that holds a wrong or doubtful result goes on as it began once that is accepted."""
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "fedrep.* the shared layers never train|.*hardly any signal")
+        warnings.filterwarnings("ignore", ".*hardly any signal")
         if faults := faults_of(folder.name, release):
             with pytest.raises(ValueError, match=f"{faults}.*--accept-changes"):
                 comparisons.compare(folder, **changes)
@@ -319,7 +317,14 @@ def test_runs_of_dp_fedavg_with_a_large_delta_are_trained_anew(compared):
         comparisons.compare(compared[0] / "dp_fedavg", accept_changes=True)
 
 
-RESUMED = [one for one in FOLDERS if one[0] != "dp_fedavg"]
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["3ddd1f5"])
+def test_runs_of_fedrep_whose_shared_layers_never_trained_are_refused(compared):
+    with pytest.raises(ValueError, match="the shared layers would never train"):
+        comparisons.compare(compared[0] / "personal", accept_changes=True)
+
+
+RESUMED = [one for one in FOLDERS if one[0] != "dp_fedavg" and one != ("personal", "3ddd1f5")]
 
 
 @pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in RESUMED if one not in QUICK]))
@@ -331,7 +336,7 @@ def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "release"), RESUMED)
+@pytest.mark.parametrize(("name", "release"), [one for one in RESUMED if faults_of(*one) != "fits scaling"])
 def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]

@@ -79,8 +79,10 @@ def chain(*parts: Summation) -> Summation:
         metrics: dict[str, jax.Array] = {}
         after = []
         for part, state, seen, row in zip(parts[::-1], states[::-1], seen_by(clients)[::-1], rows[::-1], strict=True):
-            total, state, more = part.decode(total, state, _secrets.for_summation(part, shared), seen, row)
-            after.append(state)
+            total, changed, more = part.decode(total, state, _secrets.for_summation(part, shared), seen, row)
+            # The messages of a budget have a known norm, and no noise would cover a range that follows them.
+            is_bounded = protection_of(parts[0]).scale is not None and protection_of(part).fitted is not None
+            after.append(state if is_bounded else changed)
             metrics |= more
         return total, tuple(after[::-1]), metrics
 

@@ -220,7 +220,7 @@ def test_another_choice_of_the_round_exports_the_last_model_again_or_says_which_
     with pytest.raises(ValueError, match="only as it was kept by default.*Leave out keep_models"):
         compared(result="best", keep_models=True, **options)
     assert loss_of(*models.pretrained("run/it/model"), held_out["test"]) == pytest.approx(best, rel=1e-4)
-    last = compared(result="last", **options).final("it")[0]
+    last = compared(result="last", keep_models=True, **options).final("it")[0]
     assert last > best
     for model in (models.pretrained("run/it/model"), experiment.load_model("run", "it")):
         assert loss_of(*model, held_out["test"]) == pytest.approx(last, rel=1e-4)

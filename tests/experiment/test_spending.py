@@ -126,7 +126,7 @@ def test_an_experiment_repeats_itself_and_hands_out_no_model(given, tmp_path):
 
 @pytest.mark.slow
 def test_the_file_of_a_private_model_holds_no_personal_ones(tmp_path):
-    compared(["ditto"], tmp_path, test=0.25, secret=True, **CENTRAL)
+    compared(["ditto"], tmp_path, test=0.25, cohort=None, secret=True, **CENTRAL)
     with np.load(tmp_path / "ditto" / kept.FILE) as arrays:
         assert all(name.startswith("global/") for name in arrays.files)
     assert np.any(kept_model(tmp_path, "ditto", 1) != kept_model(tmp_path, "ditto"))

@@ -131,7 +131,7 @@ def _check_options(cell: Cell) -> None:
         return
     budget = cell.private.budget
     needs = {"local": "uplink", "example": "work"}.get(budget.kind, "summed_as")
-    if needs == "summed_as" and _by_name.rests_on(cell.declared, dp_fedavg):
+    if _by_name.rests_on(cell.declared, dp_fedavg):
         raise ValueError(
             f"compare(privacy={str(budget)!r}): {cell.label} adds its own noise, by its argument `epsilon`. "
             f"Write dp_fedavg:epsilon={budget.epsilon:g},privacy=none, or give the budget to the method fedavg."

@@ -35,11 +35,8 @@ def as_begun(cell: Cell, faults: list[str]) -> Cell:
             faults.append(f"its runs keep {list(filter(is_local, paths))} local to the clients, unlike its paper")
     if function in _LORA and "whole_model" not in cell.given:
         begun = begun.with_values({"whole_model": True})
-    if function is algorithms.fedrep:
-        begun = begun if "epochs" in cell.given else begun.with_values({"epochs": 1})
-        values = begun.first().by_name()
-        if "epochs" in _by_name.takes(cell.work) and values["epochs"] <= values.get("head_epochs", 0):
-            faults.append("its runs have no epoch in which the shared layers train")
+    if function is algorithms.fedrep and "epochs" not in cell.given:
+        begun = begun.with_values({"epochs": 1})
     return begun
 
 

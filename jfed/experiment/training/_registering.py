@@ -118,7 +118,9 @@ def _has_changed(task: Task, folder: Path, goal: Goal) -> bool:
     stored = stored._replace(config=_as_run(stored.config, task, folder))
     is_tuned_otherwise = bool(task.cell.tune and _changes.other_order(folder, goal.order))
     doubts = [*task.faults, *_released.unverified(task.cell, stored, unverified)]
-    return bool(doubts) or is_tuned_otherwise or _changes.has_changed(task.cell, stored, task.description)
+    if doubts or not task.cell.inherits:  # also if the user has once accepted that
+        return True
+    return is_tuned_otherwise or _changes.has_changed(task.cell, stored, task.description)
 
 
 def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
