@@ -105,7 +105,7 @@ OWN_NOISE = {"uplink": privacy.local_gaussian(clip=1.0, noise=1.0), "rounds": 1}
 
 @pytest.mark.parametrize("given", cases(CENTRAL, further=[OWN_NOISE]))
 def test_a_kept_model_has_secret_noise_and_nothing_exact_beside_it(given, tmp_path):
-    first, _ = (compared(["fedavg"], tmp_path / name, keep_models=True, **given) for name in "ab")
+    first, _ = (compared(["fedavg"], tmp_path / name, keep_models=True, secret=None, **given) for name in "ab")
     assert np.all(kept_model(tmp_path / "a") != kept_model(tmp_path / "b"))
     assert not {"train_loss", "clipped", "clients_mean"} & first["fedavg"].keys()
     assert not list(tmp_path.rglob("labels_by_client.csv")) and not list(tmp_path.rglob("checkpoints"))
@@ -126,7 +126,7 @@ def test_an_experiment_repeats_itself_and_hands_out_no_model(given, tmp_path):
 
 @pytest.mark.slow
 def test_the_file_of_a_private_model_holds_no_personal_ones(tmp_path):
-    compared(["ditto"], tmp_path, test=0.25, secret=True, **CENTRAL)
+    compared(["ditto"], tmp_path, test=0.25, cohort=None, secret=True, **CENTRAL)
     with np.load(tmp_path / "ditto" / kept.FILE) as arrays:
         assert all(name.startswith("global/") for name in arrays.files)
     assert np.any(kept_model(tmp_path, "ditto", 1) != kept_model(tmp_path, "ditto"))
