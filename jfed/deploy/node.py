@@ -195,7 +195,7 @@ class Node:
         if offer is None:
             return sent
         warnings = [] if has_noise else sorted({doubt.category for doubt in self._doubts})  # which no noise covers
-        summed = [] if self._waiting is None else self._memory.summed_in(self._waiting.round)
+        summed: list[int] = [] if self._waiting is None else self._memory.summed_in(self._waiting.round)
         report = _notes.Report({} if offer.columns else self._columns, warnings, summed)
         # With noise, even an empty report tells the server that its offer was compared.
         return [*sent, report.as_array()] if any(report) or has_noise else sent

@@ -22,13 +22,13 @@ from jfed import (
     deploy,
     experiment,
     local,
-    messages,
     models,
     privacy,
     report,
     run,
     sampling,
 )
+from jfed._training._influence import OwnNoise
 from jfed.algorithms._python._references import References
 
 KEY = jax.random.key(1)
@@ -204,6 +204,12 @@ def test_a_description_makes_nothing_but_the_methods_own_functions(node):
         references.made([[["loss", node]], []], PARAMS)
 
 
+@pytest.fixture
+def careless_server(monkeypatch):
+    """One that does not refuse what voids local DP."""
+    monkeypatch.setattr(OwnNoise, "refuse_in", lambda *_: None)
+
+
 def asks_for_the_sum(params, state, server):
     server.ask_clients(lambda got, client: client.sum(lambda batch: batch.loss, got), params)
     return params, state
@@ -211,10 +217,10 @@ def asks_for_the_sum(params, state, server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("round", "match"), [(asks_for_the_sum, "does not cover"), (trains_twice, "budget is spent")])
-def test_a_node_holds_its_budget_whatever_the_round_asks(round, match):
+def test_a_node_holds_its_budget_whatever_the_round_asks(round, match, careless_server):
     uplink, everyone = privacy.local_gaussian(clip=1.0, noise=0.5), sampling.full(steps=WORK.steps)
     make = functools.partial(algorithms.in_python, round, WORK, NET, uplink=uplink)
-    with pytest.raises(Exception, match=match), pytest.warns():
+    with pytest.raises(Exception, match=match):
         deployed(make, deploy.here(make, PARAMS, POPULATION, budget=3), rounds=2, sampler=everyone)
 
 
@@ -233,15 +239,14 @@ def test_the_noise_of_a_node_is_its_secret_and_its_loss_stays_there():
 
 
 @pytest.mark.slow
-def test_an_exchange_without_noise_costs_nothing_and_shows_no_loss():
+def test_an_exchange_without_noise_costs_nothing_and_shows_no_loss(careless_server):
     def round(params, state, server):
         server.train_clients(params, compressed=False, up=lambda first, last, context, client: ((), last))
         return params, state
 
     uplink = privacy.local_gaussian(clip=1.0, noise=0.5)
     make = functools.partial(algorithms.in_python, round, WORK, memory=lambda params: params, uplink=uplink)
-    with pytest.warns(messages.NoPrivacyGuarantee):  # the server knows of no budget
-        _, log = deployed(make, deploy.here(make, PARAMS, POPULATION, budget=1), rounds=3)
+    _, log = deployed(make, deploy.here(make, PARAMS, POPULATION, budget=1), rounds=3)
     assert np.isnan(log["loss"]).all() and log["reports"].all()
 
 

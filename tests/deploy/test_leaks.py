@@ -1,6 +1,7 @@
 """Names, ids and rare words of a site reach no other machine, and its test rows do not shape the encoding."""
 
 import contextlib
+import functools
 import json
 import re
 import secrets
@@ -103,14 +104,14 @@ def router_to(port):
 
 
 @pytest.mark.slow
-def test_no_planted_word_is_on_the_wire_or_in_the_folder_or_log_of_another_machine(folder, monkeypatch):
-    monkeypatch.setenv(connection.KEY, secrets.token_hex(16))
+def test_no_planted_word_is_on_the_wire_or_in_the_folder_or_log_of_another_machine(folder):
+    start = functools.partial(process, "-m", "jfed", JFED_KEY=secrets.token_hex(16))
     given, port = ("--config", str(write_study(folder))), free_port()
     with router_to(port) as (near, on_wire):
-        machines = [process("-m", "jfed", "compare", *given, "--listen", f"127.0.0.1:{port}", "--out", "server")]
+        machines = [start("compare", *given, "--listen", f"127.0.0.1:{port}", "--out", "server")]
         for site in SITES:
             own = "--name", site, "--out", f"at {site}", "--server", f"127.0.0.1:{near}"
-            machines.append(process("-m", "jfed", "site", *given, *own))
+            machines.append(start("site", *given, *own))
         of_server, *logs = ["".join(output) for output in ended(*machines)]
     assert len(on_wire) > 10**4 and b"dose" not in on_wire
     assert not planted_in(on_wire, bytes_in("server"), of_server.encode())

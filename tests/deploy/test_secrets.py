@@ -142,7 +142,7 @@ def test_a_node_with_a_budget_refuses_other_noise_and_messages_beside_the_noise(
     with pytest.raises(ValueError, match="messages that no noise covers"):
         deploy.Node(fedavg(summed_as=CENTRAL), PARAMS, ROWS[0], client=0, budget=private)
     scaffold = functools.partial(algorithms.scaffold, WORK, num_clients=8, uplink=private.uplink)
-    with pytest.raises(ValueError, match="noise"):
+    with pytest.raises(ValueError, match="does not give its local DP guarantee"):
         deploy.Node(scaffold, PARAMS, ROWS[0], client=0, budget=private)
 
 
