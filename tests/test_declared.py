@@ -33,8 +33,8 @@ def test_a_state_that_starts_as_0_keeps_fractions_and_a_counter_stays_whole():
     assert state.server == (0.5, 1) and state.memory == 0.5 and state.server[1].dtype == np.int32
 
 
-def test_floats_in_a_state_of_a_stated_integer_type_are_warned_of():
-    with pytest.warns(messages.DoubtfulTraining, match="fractions are cut"):
+def test_floats_in_a_state_of_a_stated_integer_type_are_refused():
+    with pytest.raises(ValueError, match="fractions would be cut"):
         after_a_round(jnp.int32(0), jax.eval_shape)
 
 
@@ -48,12 +48,12 @@ def test_heterofl_gives_untrained_weights_the_variance_of_its_widest_sub_model(r
     assert [float(x.max()) for x in jax.tree.leaves(params)] == [bias, 1, bias, factor]
 
 
-@pytest.mark.parametrize(("rank", "guess"), [(2, "LoRA matrices"), (5, "ordinary weights")])
-def test_undeclared_matrices_named_a_and_b_are_a_guess_that_is_shown(rank, guess):
-    params = {"mine": {"a": np.ones((4, rank), np.float32), "b": np.ones((rank, 3), np.float32)}}
-    with pytest.warns(messages.DoubtfulTraining, match=f"treated as {guess}"):
-        guessed = jax.eval_shape(algorithms.ffa_lora(WORK).init, params)
-    assert guessed == jax.eval_shape(algorithms.ffa_lora(WORK, whole_model=rank == 5).init, params)
+def test_undeclared_matrices_named_a_and_b_are_refused_until_declared():
+    params = {"mine": {"a": np.ones((4, 2), np.float32), "b": np.ones((2, 3), np.float32)}}
+    with pytest.raises(ValueError, match="Give whole_model=False if they are LoRA matrices"):
+        jax.eval_shape(algorithms.ffa_lora(WORK).init, params)
+    lora, whole = (jax.eval_shape(algorithms.ffa_lora(WORK, whole_model=x).init, params) for x in (False, True))
+    assert jax.tree.structure(lora) != jax.tree.structure(whole)
 
 
 def test_negated_scores_rise_and_other_negatives_keep_their_order():

@@ -110,5 +110,5 @@ def complete(
 def load_adapter(
     name: str | os.PathLike, *, base: str | os.PathLike | None = None, revision: str | None = None, classes: Any = ...,
     dtype: Any = ..., dropout: Any = ..., side: Any = ..., recompute: Any = ..., bits: Any = ..., head: Any = ...,
-    mesh: Any = ...,
+    mesh: Any = ..., ignore_adapter: Any = ...,
 ) -> tuple[parts.Part, Tree]: ...

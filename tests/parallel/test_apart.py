@@ -90,11 +90,10 @@ REFUSED = {
 
 @pytest.mark.parametrize("loss", REFUSED)
 @pytest.mark.parametrize("name", ALL)
-def test_a_loss_that_parts_do_not_add_up_to_gets_a_warning_and_a_sum_is_refused(name, loss):
+def test_a_loss_that_parts_do_not_add_up_to_is_refused(name, loss):
     f, message = REFUSED[loss]
-    expect, kind = (pytest.raises, ValueError) if loss == "a sum over examples" else (pytest.warns, UserWarning)
     for settings in ({"workers": 2}, {"workers": 1, "accumulate": 2}):
-        with expect(kind, match=message):
+        with pytest.raises(ValueError, match=message):
             jax.eval_shape(lambda settings=settings: step(METHODS[name](f, optax.sgd(RATE), **settings)))
 
 

@@ -11,7 +11,7 @@ import optax
 import pytest
 from helpers.small_comparisons import compared
 
-from jfed import algorithms, clients, data, experiment, gossip, local, messages, report, run, sampling
+from jfed import algorithms, clients, data, experiment, gossip, local, report, run, sampling
 
 KEY, ONE = jax.random.key(0), {"client_map": clients.lanes(1)}
 POPULATION = data.from_clients([{"x": jnp.array([x])} for x in (4.0, 8.0, 12.0)])
@@ -145,9 +145,9 @@ def recorded(method, folder, **options):
 
 def test_a_recorded_run_blames_the_server_and_not_the_clients(tmp_path):
     method = algorithms.build(WORK, update=at_server, **ONE)
-    with pytest.warns(messages.DoubtfulTraining, match="server's step .* in round 2, at the server; .* `at_server`"):
+    with pytest.raises(ValueError, match="server's step .* in round 2, at the server; .* `at_server`"):
         recorded(method, tmp_path / "small", rounds=4, every=2)
-    with pytest.warns(messages.DoubtfulTraining, match="server's step .* by round 2, and --debug"):
+    with pytest.raises(ValueError, match="server's step .* by round 2, and --debug"):
         recorded(method, tmp_path / "donated", rounds=2, donate=True)
 
 
