@@ -951,8 +951,8 @@ FAULTS = [
     Fault(
         "eager: an attribute loses its changes in silence",
         "jfed/algorithms/_python/_eager/client.py",
-        "if checksum != checksums[path] and",
-        "if False and",
+        "if checksum != checksums[path]:",
+        "if False:",
         "tests/algorithms/test_eager_omissions.py -k made_anew",
     ),
     Fault(

@@ -41,8 +41,8 @@ FAULTS = [
     Fault(
         "own parts: a lossy all-reduce is refused",
         "jfed/collectives/_trial.py",
-        "if is_lossless and (differs or is_mean):",
-        "if differs or is_mean:",
+        "elif not draws and not _error(",
+        "elif not _error(",
         "tests/collectives/test_own.py -k lossy",
     ),
     Fault(

@@ -195,8 +195,8 @@ FAULTS = [
     Fault(
         "identity: a released folder takes other moments",
         "jfed/experiment/_released/__init__.py",
-        "if stored.begun_in == 3 and",
-        "if False and",
+        "(stored.begun_in == 3 and",
+        "(False and",
         "tests/test_released.py::test_a_comparison_of_the_released_kit_takes_one_more_seed[forget-60c406b]",
     ),
     Fault(

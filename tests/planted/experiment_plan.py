@@ -85,7 +85,7 @@ FAULTS = [
         "jfed/experiment/plan/_routing.py",
         "if name not in losers or name in _CHANGE_NO_RESULT:",
         "if True:",
-        "tests/experiment/test_routing.py -k fails_under_strict",
+        "tests/experiment/test_routing.py -k as_it_is_or_is_refused",
     ),
     Fault(
         "routing: a neighbour takes a method's own option",

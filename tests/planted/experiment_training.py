@@ -32,11 +32,11 @@ FAULTS = [
         "tests/experiment/test_jobs.py",
     ),
     Fault(
-        "compare: a metric that training lowers is maximised",
-        "jfed/experiment/training/_grids.py",
-        "np.sum(ends < untrained) > np.sum(ends > untrained)",
-        "False",
-        "tests/experiment/test_tested_models.py",
+        "compare: a metric without an order is maximised",
+        "jfed/experiment/plan/_goal.py",
+        "if goal.order is None and decides:",
+        "if False:",
+        "tests/experiment/test_tested_models.py -k without_an_order",
     ),
     Fault(
         "compare: a model that is not finite has a result",

@@ -67,10 +67,10 @@ FAULTS = [
         "tests/privacy/test_budgets.py -k independently",
     ),
     Fault(
-        "weighted loss: a Hessian differentiates the count",
+        "weighted loss: a term with a gradient is taken for a count",
         "jfed/local/_terms.py",
-        "return jax.lax.stop_gradient(count)",
-        "return count",
+        "if not isinstance(getattr(count,",
+        "if False and not isinstance(getattr(count,",
         "tests/local/test_counts.py -k perfedavg",
     ),
 ]

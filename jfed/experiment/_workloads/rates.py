@@ -37,9 +37,8 @@ def stable(population: Population, moments: Sequence[Sequence[float]] | None) ->
     ]
 
     def inputs(rows: np.ndarray) -> np.ndarray:
-        return np.c_[np.nan_to_num((rows - mean) / deviation, posinf=0, neginf=0), np.ones(len(rows))] / math.sqrt(
-            len(rows)
-        )
+        seen = np.nan_to_num((rows - mean) / deviation, posinf=0, neginf=0)
+        return np.c_[seen, np.ones(len(rows))] / math.sqrt(len(rows))
 
     largest = sorted(clients, key=lambda rows: np.sum(inputs(rows) ** 2))[-_CLIENTS:]
     curvature = max(2 * (np.linalg.norm(one, 2) ** 2 + np.sum(one**2) / batch_size) for one in map(inputs, largest))
