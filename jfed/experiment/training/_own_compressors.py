@@ -33,8 +33,8 @@ def check(cell: Cell) -> None:
 
 def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
     if link is None and is_alone:
-        messages.note(
-            f"{where}: your function returns None, so {cell.label} compresses nothing. Make it return an optax "
+        raise ValueError(
+            f"{where}: your function returns None, so {cell.label} would compress nothing. Make it return an optax "
             "transform, such as one from compress.operator."
         )
     if not isinstance(link, optax.GradientTransformation):
