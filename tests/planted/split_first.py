@@ -51,7 +51,7 @@ FAULTS = [
     Fault(
         "online: recent predictions begin with the first",
         f"{_WORKLOADS}/online.py",
-        "jnp.where(is_first, self.count, self.recent)",
+        "jnp.where(is_first, self.size, self.recent)",
         "self.recent",
         f"{_LAWS} -k all_predictions",
     ),

@@ -182,8 +182,8 @@ class Workloads:
 
     def files(self) -> Values:
         """What the folder keeps about the data, by the names of its files; rules only if they suit all its models."""
-        first, *others = self._rules or [self.data.rules]
-        is_shared = first is not None and all(encoding.have_same_inputs(first, one) for one in others if one)
+        first = self._rules[0] if self._rules else self.data.rules
+        is_shared = first is not None and all(encoding.have_same_inputs(first, one) for one in self._rules[1:])
         rules: Values = {"rules": first} if is_shared else {}
         if self.data.words:
             rules |= {"words": {"characters": self._call.get("characters")}, "vocabulary": list(self.data.words)}

@@ -84,7 +84,9 @@ def with_rules_of_training(request: Request, clients_of: Any) -> Request:
         inputs = "refit", id(part), repr(refit.rules)
         return request.memo.once(inputs, lambda: (part, refitting.applied(refit, part)))[1]
 
-    parts = {name: changed(options[name]) for name in ("train", "test", "validation") if name in options}
+    parts: dict[str, Any] = {
+        name: changed(options[name]) for name in ("train", "test", "validation") if name in options
+    }
     if isinstance(options.get("tests"), Mapping):
         parts["tests"] = {name: changed(part) for name, part in options["tests"].items()}
     source = source._replace(train=changed(source.train), test=changed(source.test), rules=refit.rules)

@@ -137,26 +137,27 @@ class Predicted(NamedTuple):
 
     rows: Tree  # "y" and "outputs", [E, ...]
     recent: jax.Array  # [] int32, the first row since the previous evaluation
-    count: jax.Array  # [] int32
+    size: jax.Array  # [] int32
 
     def add(self, rows: Tree, count: jax.Array, *, is_first: jax.Array) -> "Predicted":
         """Appends the first `count` of some rows; `is_first` says that an evaluation has preceded them."""
-        place = jnp.arange(length(self.rows)) - self.count
+        place = jnp.arange(length(self.rows)) - self.size
 
         def appended(before: jax.Array, new: jax.Array) -> jax.Array:
             is_new = jnp.expand_dims(place >= 0, range(1, before.ndim))
             return jnp.where(is_new, new[place.clip(0)].astype(before.dtype), before)
 
-        recent = jnp.where(is_first, self.count, self.recent)
-        return Predicted(jax.tree.map(appended, self.rows, rows), recent, self.count + count.astype(jnp.int32))
+        recent = jnp.where(is_first, self.size, self.recent)
+        return Predicted(jax.tree.map(appended, self.rows, rows), recent, self.size + count.astype(jnp.int32))
 
     def scores(self, metrics: Mapping[str, Metric]) -> Means:
         """Each metric over all rows, and over the recent ones."""
         names = [*metrics, *(f"recent_{name}" for name in metrics)]
 
         def on_host(own: Predicted) -> dict[str, np.ndarray]:
-            found = Predictions(**{name: np.asarray(x)[: int(own.count)] for name, x in own.rows.items()})
-            parts = found, found.between(int(own.recent), int(own.count))
+            y, outputs = (np.asarray(own.rows[name])[: int(own.size)] for name in ("y", "outputs"))
+            found = Predictions(y, outputs)
+            parts = found, found.between(int(own.recent), int(own.size))
             values = [metric.of_predictions(part) for part in parts for metric in metrics.values()]
             return {name: np.asarray(x, np.float32) for name, x in zip(names, values, strict=True)}
 

@@ -35,7 +35,9 @@ def of_rows(x: np.ndarray, rules: "Rules", *, keeps_features: bool = False, site
     """
     x = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
     columns: dict[str, Any] = {}
-    gaps, dropped, filled, unknown, place = [], [], {}, {}, 0
+    filled: dict[int, tuple[int, float]] = {}
+    unknown: dict[int, list[int]] = {}
+    gaps, dropped, place = [], [], 0
     for name in rules.parties["x"]:
         learned = rules.columns[name]
         flag = place + (len(learned) if isinstance(learned, list) else 1)
