@@ -30,6 +30,7 @@ def nested(net):
 
 HELD = {
     "self": lambda net: [lambda x: net.a(x).tanh()],
+    "tuple": lambda net: (lambda x: net.a(x).tanh(),),
     "default": lambda net: [lambda x, layer=net.a: layer(x).tanh()],
     "weight": lambda net: [functools.partial(nn.functional.linear, weight=net.a.weight)],
     "hook": hooked,

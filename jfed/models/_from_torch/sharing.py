@@ -62,7 +62,7 @@ def _rebound(value: Any, memo: dict[int, Any]) -> Any:
         for place, x in list(value.items() if isinstance(value, dict) else enumerate(value)):
             if (new := _rebound(x, memo)) is not x:
                 value[place] = new
-    elif isinstance(value, types.FunctionType):
+    elif isinstance(value, types.FunctionType) or type(value) is tuple:
         return _of_copy(value, memo)
     return value
 
