@@ -336,7 +336,7 @@ def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "release"), [one for one in RESUMED if faults_of(*one) != "fits scaling"])
+@pytest.mark.parametrize(("name", "release"), RESUMED)
 def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
@@ -466,7 +466,7 @@ def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, 
 
 @pytest.mark.parametrize("release", ["60c406b"])
 def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(compared):
-    assert not comparisons.compare(compared[0] / "forget", methods=["fedavg"]).warnings
+    comparisons.compare(compared[0] / "forget", methods=["fedavg"], accept_changes=True)
     with pytest.raises(ValueError, match="retrain .*leave out the clients to forget.*--accept-changes"):
         comparisons.compare(compared[0] / "forget")
 

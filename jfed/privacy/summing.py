@@ -81,7 +81,7 @@ def chain(*parts: Summation) -> Summation:
         for part, state, seen, row in zip(parts[::-1], states[::-1], seen_by(clients)[::-1], rows[::-1], strict=True):
             total, changed, more = part.decode(total, state, _secrets.for_summation(part, shared), seen, row)
             # The messages of a budget have a known norm, and no noise would cover a range that follows them.
-            is_bounded = protection_of(parts[0]).scale is not None and protection_of(part).fitted is not None
+            is_bounded = protection_of(parts[0]).scale is not None and part.by_clients
             after.append(state if is_bounded else changed)
             metrics |= more
         return total, tuple(after[::-1]), metrics
