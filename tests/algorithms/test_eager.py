@@ -2,6 +2,8 @@
 
 import functools
 import random
+import sys
+import types
 
 import jax
 import numpy as np
@@ -295,3 +297,16 @@ def test_its_noise_does_not_rest_on_sampling_since_clients_may_have_a_state():
     options = {"train": POPULATION.examples, "test": 0.25, "model": NET, "num_clients": 8, "cohort": 2}
     cells = small_comparisons.cells_of({"fedavg": "fedavg", "ours": ours}, None, **options)
     assert [checks.has_client_state(cell) for cell in cells] == [False, True]
+
+
+def test_a_round_in_which_all_clients_report_no_examples_is_refused(monkeypatch):
+    class Empty:
+        def __init__(self, dataset):
+            del dataset
+
+        def fit(self, parameters, config):
+            return parameters, 0, {}
+
+    monkeypatch.setitem(sys.modules, "flwr.client", types.SimpleNamespace(NumPyClient=Empty))
+    with pytest.raises(ValueError, match="all clients of a round report 0 examples"):
+        one_round(Empty)

@@ -54,7 +54,7 @@ def by_every_route(table, folder):
     check(pa.Table.from_pandas(train), shuffled(test, rng).to_records(index=False), **LABEL)
     check(dict(shuffled(train, rng).items()), test.assign(day=pd.to_datetime(test.day)), **LABEL)
     by_site = ({site: shuffled(own.drop(columns="site"), rng) for site, own in x.groupby("site")} for x in table[:2])
-    check(*by_site, **LABEL)
+    check(*by_site, by_site=True, **LABEL)
     check(files[0], {"x": shuffled(routes.features(table.train, table.test), rng), "y": test.outcome}, **LABEL)
     check(first, data.read_table({name: test[name].to_numpy() for name in shuffled(test, rng)}, like=first))
     check(*files, lambda cell: cell.clients.validation, validation=shuffled(test, rng), **LABEL)
@@ -63,7 +63,7 @@ def by_every_route(table, folder):
         (folder / "sites").mkdir(exist_ok=True)
         for site, own in rows.groupby("site"):
             written(own.drop(columns="site"), folder / "sites" / split / f"{site}.csv", rng)
-    check(folder / "sites", None, **LABEL)
+    check(folder / "sites", None, by_site=True, **LABEL)
 
     start = {"start_from": keep(folder / "kept", first.rules, declared)}
     later = train[train.outcome != declared[-1]][:20] if len(declared) > 2 else train[:20]

@@ -70,8 +70,8 @@ def with_class_label(frame, classes, path):
     return path
 
 
-def features(train, rows):
-    """The features of some rows by their names, with plain pandas."""
+def features(train, rows, *, by_site=False):
+    """The features of some rows by their names, with plain pandas; `by_site`, a word needs five rows at a site."""
     found = {}
     for name in train.columns.drop(["outcome", "site"]):
         is_missing = rows[name].isna()
@@ -79,6 +79,7 @@ def features(train, rows):
             found[name] = rows[name].fillna(train[name].mean())
         else:
             known = train[name].dropna().unique()
+            known = [x for x in known if not by_site or (train[name] == x).groupby(train.site).sum().max() >= 5]
             found |= {f"{name}={word}": rows[name] == word for word in known}
             is_missing = ~rows[name].isin(known)
         if train[name].isna().any():
@@ -91,21 +92,21 @@ def weights(names, classes):
     return np.array([[zlib.crc32(f"{a} {b}".encode()) / 2**34 for b in classes] for a in names], np.float32)
 
 
-def check(table, x, names, classes, y=None):
+def check(table, x, names, classes, y=None, *, by_site=False):
     """The logit of each class, by its name, is that of the plain features; so are the labels."""
-    expected = features(table.train, table.test)
+    expected = features(table.train, table.test, by_site=by_site)
     assert sorted(names) == sorted(expected) and {*table.train.outcome} <= {*classes}
     logits = np.asarray(x) @ weights(names, classes)
     np.testing.assert_allclose(logits, expected.to_numpy() @ weights(expected, classes), rtol=1e-5, atol=1e-5)
     assert y is None or [classes[i] for i in np.asarray(y)] == table.test.outcome.tolist()
 
 
-def check_comparison(table, train, test, part=lambda cell: cell.clients.test, **options):
+def check_comparison(table, train, test, part=lambda cell: cell.clients.test, *, by_site=False, **options):
     """Plans a comparison, checks what its model would get of the test rows, and returns its encoding."""
     shared = {"model": "logistic_regression", "num_clients": ..., "cohort": ...}
     [cell] = small_comparisons.cells_of(["fedavg"], train=train, test=test, **shared | options)
     examples, meaning = examples_of(part(cell)), cell.workload.encoding
-    check(table, examples["x"], meaning.features, meaning.classes, examples["y"])
+    check(table, examples["x"], meaning.features, meaning.classes, examples["y"], by_site=by_site)
     assert cell.blueprint.outputs == len(meaning.classes)
     return meaning
 
