@@ -127,6 +127,7 @@ def main(config: Config) -> None:
         work=lambda loss, learning_rate, epochs: local.full_batch(loss, optax.sgd(learning_rate), epochs=epochs),
         summarise=sizes,
         **config.named("rounds", "every", "cohort", "epochs", "learning_rate"),
+        may_diverge=True,
     )
     rows, summary, points = [], {"seeds": config.seeds}, {}
     for name in config.cells:

@@ -231,7 +231,7 @@ def compared(name: str, config: Training, methods: dict, settings: dict, paper: 
         own["train"] = functools.partial(peers, own.pop("alpha"))
     length = {"rounds": task.epochs * per_epoch, "every": task.every * per_epoch}
     parts = {"settings": settings, "work": work, "sampler": sampler, "evaluate": evaluate}
-    result = experiment.compare(name, config, methods, task.model, None, task.test, **length, **parts)
+    result = experiment.compare(name, config, methods, task.model, None, task.test, may_diverge=True, **length, **parts)
     print(result.table(columns=[*COLUMNS, "tuned"], beside={"paper, VGG-11 on CIFAR-10": paper}), "\n")
     summary: dict[str, Any] = {"seeds": config.seeds, "seconds": {}}
     for cell in result.cells:

@@ -71,6 +71,7 @@ def main(config: Config) -> None:
         epochs=config.epochs,
         batch_size=config.batch_size,
         learning_rate=config.learning_rate,
+        may_diverge=True,
     )
     summary: dict[str, float] = {"seeds": config.seeds}
     for name in uplinks:

@@ -160,7 +160,7 @@ def main(config: Config) -> None:
 
     values = {"rounds": config.steps, "evaluate": evaluate, **config.named("batch_size", "every")}
     methods = {"transformer": lambda: setup.method}
-    result = experiment.compare("train_lm", task, methods=methods, train=windows_of_text, **values)
+    result = experiment.compare("train_lm", task, methods=methods, train=windows_of_text, may_diverge=True, **values)
     if result.run.writer:
         seeds = report.seed_folders(result.cells[0].folder)[: config.seeds]
         summary = experiment.mean_of_seeds([json.loads((seed / "summary.json").read_bytes()) for seed in seeds])

@@ -154,7 +154,7 @@ CONTEXTS = {
     "_training/_choices.py": 1,
     "_training/_effects.py": 1,  # a listener, which no computation reads
     "_training/_exchanges.py": 5,
-    "_training/_whole_batches.py": 1,  # which decides only a refusal
+    "_training/_whole_batches.py": 2,  # which decides only a refusal
     "_training/_influence.py": 1,
     "_training/_stepping.py": 1,
     "_user_code/_purity/__init__.py": 1,

@@ -3,7 +3,7 @@
 A method carries what it declares in one record (`_declaration`). `federated` and `build` derive the usual one: the
 model down, the update up, and one gradient a step. A method adds its differences with `declared`, and `_replace` passes
 the record on to a wrapper. An `Algorithm` without one counts as the usual one, and its own metric "traffic" stays as it
-is; `_undeclared` warns if it hides a method that differs. The record declares:
+is; `_undeclared` refuses it if it hides a method that differs. The record declares:
 
 * The bytes of each message, and whether it belongs to the set-up, a round or the test. Examples are FedGCN's sums
   before training, Mime's gradients, SplitFed's activations and CCVR's statistics. The metric "traffic" reads this, and

@@ -13,6 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 
 _sizes = contextvars.ContextVar[Callable[[], Any]]("sizes", default=lambda: 1)
+_relied_on = set[int]()  # the batch sizes of such losses so far
+_short = jax.make_user_context(default_value=frozenset())  # those of them that leave a rest, so that JAX traces anew
 
 
 @contextlib.contextmanager
@@ -21,9 +23,20 @@ def of(sizes: Callable[[], Any]) -> Iterator[None]:
     outer = _sizes.get()
     before = _sizes.set(lambda: outer() if isinstance(own := sizes(), jax.core.Tracer) else own)
     try:
-        yield
+        with _short(frozenset(filter(_leaves_a_rest, _relied_on))) if _relied_on else contextlib.nullcontext():
+            yield
     finally:
         _sizes.reset(before)
+
+
+def of_first_batches(batch_size: int) -> contextlib.AbstractContextManager:
+    """Within a block, each client reads only its first batch."""
+    outer = _sizes.get()
+    return of(lambda: np.minimum(outer(), batch_size))
+
+
+def _leaves_a_rest(batch_size: int) -> bool:
+    return bool(np.any(np.asarray(_sizes.get()()) % batch_size))
 
 
 def required(real: jax.Array, refusal: str) -> jax.Array:
@@ -34,8 +47,9 @@ def required(real: jax.Array, refusal: str) -> jax.Array:
       refusal: the message.
 
     Returns:
-      A factor for the loss: 1, or NaN if the program is later given other clients, of which one has a short batch.
+      A factor for the loss: 1, or NaN if a batch is short after all, as in a program that was compiled ahead.
     """
-    if np.any(np.asarray(_sizes.get()()) % len(real)):
+    if _leaves_a_rest(len(real)):
         raise ValueError(refusal)
+    _relied_on.add(len(real))
     return jnp.where(jnp.all(real) | ~jnp.any(real), 1, jnp.nan)

@@ -57,8 +57,8 @@ def eager(
     gets the context as its `config`, counts by the number of examples that it returns, and keeps no attributes; in a
     private or secure sum that number is not used. Before a test, an object of PFLlib gets `set_parameters` too.
 
-    Attributes from other libraries than PyTorch and scikit-learn, such as a logger, are not restored, and a warning
-    says if training changes one. An object should keep its data set itself, and not a copy or its length, so that it
+    Attributes from other libraries than PyTorch and scikit-learn, such as a logger, are not restored, and it is an
+    error if training changes one. An object should keep its data set itself, and not a copy or its length, so that it
     follows the examples of a stage or a test. An attack changes neither a client's further arrays nor its state.
 
     Args:

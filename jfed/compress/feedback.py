@@ -99,7 +99,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
     no worker's estimate, unless the model is split over a second axis. Put `optax.apply_if_finite` around the optimizer
     and its `ef21_server`, so that the server's stays too.
 
-    The server's sum must be that of the messages, so a robust aggregator or `privacy.gaussian` warns.
+    The server's sum must be that of the messages, so a robust aggregator or `privacy.gaussian` is refused.
     """
     compressor = _optimizer.transform_of("ef21", "compressor", compressor)
 

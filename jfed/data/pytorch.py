@@ -29,11 +29,11 @@ _AUGMENTATIONS = {
 def from_torch(dataset: Any, *, channels_last: bool = False, item: Callable | None = None) -> Tree | Population:
     """Reads a `torch.utils.data.Dataset` into examples, or a list with one for each client into a population.
 
-    Each item is read once, with its transforms. So a random transform would stay as it was drawn, and a warning names
+    Each item is read once, with its transforms. So a random transform would stay as it was drawn, and an error names
     the augmentation that replaces it. A long read reports its progress. The examples may take half of the free memory,
     and those of a data set without a length at most 4 GiB and 10 million items.
 
-    Data sets whose `class_to_idx` disagree get a warning.
+    Data sets whose `class_to_idx` disagree are refused.
 
     Args:
       dataset: whose items are pairs `(x, y)`, single inputs or dicts, of tensors, arrays, numbers or PIL images. A list

@@ -153,7 +153,7 @@ def tokenizer(name: str | os.PathLike, *, revision: str | None = None) -> Tokeni
 
     The chat template comes from chat_template.jinja, tokenizer_config.json or chat_template.json, in this order. Of
     several named templates, "default" is taken, or "tool_use" if there are tools. Templates see the fixed date 1
-    January 2025. A warning says if a template omits tool calls, as SmolLM2's does, or the system message, as Mistral
+    January 2025. It is an error if a template omits tool calls, as SmolLM2's does, or the system message, as Mistral
     NeMo's does once the answer is there.
 
     A line break after the end-of-turn token is not learned. If a template writes no end token after the last answer,

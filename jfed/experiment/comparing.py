@@ -25,6 +25,7 @@ from jfed.core import Tree
 from jfed.experiment import _by_name, _released, _words, kept, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.choice import Workloads
+from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
@@ -382,9 +383,13 @@ def _save_data(
     for place, run in runs.items():
         setting = call.cells[place].setting
         of_setting, _ = workloads.of_setting(setting, design.settings[setting])
-        report.save(
-            whole if of_setting is workloads else run, **workloads.once(("files", of_setting), of_setting.files)
+        target, files = (
+            whole if of_setting is workloads else run,
+            workloads.once(("files", of_setting), of_setting.files),
         )
+        if not encoding.makes_way(target.folder, files.get("rules")):
+            files = {name: x for name, x in files.items() if name != "rules"}
+        report.save(target, **files)
 
 
 def _is_on(options: Values, name: str) -> bool:

@@ -24,6 +24,7 @@ import numpy as np
 from jfed import _offload, _unread, declare, report, tree
 from jfed._gpu import compiler
 from jfed._jax.equality.arrays import fetched
+from jfed._programs import _executables
 from jfed._storage import _files, _snapshots
 from jfed.core import Population, Tree
 from jfed.experiment import _released
@@ -106,14 +107,21 @@ def write(
         if not numbers or (adapted is None and algorithm.personal is None):
             return
         if adapted is not None:
-            model_of = functools.partial(compiler.jit(adapted), (params(), population, jax.random.key(0)))
+            model_of = _compiled(adapted, (params(), population, jax.random.key(0)))
         else:
             assert algorithm.personal is not None
             is_on_host = _offload.holds(state) or _snapshots.holds(state)
-            model_of = functools.partial(algorithm.personal if is_on_host else compiler.jit(algorithm.personal), state)
+            model_of = (
+                functools.partial(algorithm.personal, state) if is_on_host else _compiled(algorithm.personal, state)
+            )
         add = files.enter_context(_writing(folder / OF_CLIENTS)) if apart else add
         for client in numbers:  # one at a time, since all may not fit into memory
             add(str(client), model_of(client))
+
+
+def _compiled(model_of: Callable, source: Tree) -> Callable[[int], Tree]:
+    """`client -> model_of(source, client)`, by a program that equal methods share."""
+    return functools.partial(_executables.call, compiler.jit(model_of), 0, source)
 
 
 def write_contents(folder: Path, contents: Contents) -> None:
@@ -133,7 +141,7 @@ def chosen_round(rows: _stopping.Rows, metric: str, result: str, order: Callable
     return rows[-1 - later % len(rows)]["round"]
 
 
-def check(where: str, out: Path, plan: Plan, seed: int) -> None:
+def check(where: str, out: Path, plan: Plan, seed: int, round: int | None = None) -> None:
     """Raises a `ValueError` unless a run of the comparison in `out` has kept the model that its table reports."""
     if seed not in range(plan.seeds) and not (seed_folder(plan.folder, seed) / FILE).exists():
         raise ValueError(f"{where}: no model of this run was kept. Give a seed from 0 to {plan.seeds - 1}.")
@@ -149,15 +157,16 @@ def check(where: str, out: Path, plan: Plan, seed: int) -> None:
             "--keep-models."
         )
     stored, about = read_contents(folder).round, _folder.read_index(out)[1]
-    if stored is None or final_summary(folder, None) is None:
+    if round not in (None, stored):
+        raise ValueError(f"{where}: this run has kept no model of round {round}. Leave `round` out.")
+    if stored is None or round is not None or final_summary(folder, None) is None:
         return
     metric, result = about["metric"], about.get("result", "last")
     order = {"min": min, "max": max}.get(about.get("orders", {}).get(metric)) or order_of(where, metric)
     if stored != (chosen := chosen_round(report.rows(folder), metric, result, order)):
         raise ValueError(
-            f"{where}: this run has kept the model of round {stored}, but its table now reports round {chosen}. Resume "
-            "the comparison with its earlier `result` and `metric` to load that model, or train with the present ones "
-            "in a new folder."
+            f"{where}: this run has kept the model of round {stored}, but its table now reports round {chosen}. Give "
+            f"load_model round={stored} for the kept one, or train again in a new folder."
         )
 
 
@@ -248,6 +257,7 @@ def load_model(
     seed: int = 0,
     client: int | None = None,
     model: Any = None,
+    round: int | None = None,
 ) -> tuple[Any, Tree]:
     """Loads the model of a run of `run.compare`, from the round that its table reports.
 
@@ -261,13 +271,15 @@ def load_model(
       client: the client or peer whose own or adapted model to load; by default the global model, or the average of the
         peers.
       model: the model that the comparison was given, unless it was given by name.
+      round: that of the kept model, if the table has since come to report another.
 
     Returns:
       `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation and
       precision; a graph's features are normalised and standardised as they were in training. For a table,
-      `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the
-      logits stand for. `data.json` lists the classes of any file in the order of the logits. For arrays, a label is
-      the place of its logit; words, or labels such as -1 and 1, take the places in ascending order.
+      `data.read_table(path, like=folder / "rules.json")` gives `x`, and the `classes` that the logits stand for; if the
+      models of a folder differ in that, give the `encoding.json` beside one. `data.json` lists the classes of any file
+      in the order of the logits. For arrays, a label is the place of its logit; words, or labels such as -1 and 1, take
+      the places in ascending order.
     """
     out = _files.stored(folder)
     plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}
@@ -278,7 +290,7 @@ def load_model(
         )
     cell = plans[method, setting].folder
     path, stored = seed_folder(cell, seed) / FILE, _folder.read_cell(cell)
-    check(f"load_model({method!r}, seed={seed})", out, plans[method, setting], seed)
+    check(f"load_model({method!r}, seed={seed})", out, plans[method, setting], seed, round)
     if stored is None or stored.blueprint is None:
         raise ValueError(
             f"load_model({folder}): {cell} does not say how its model is built. Resume the comparison once."

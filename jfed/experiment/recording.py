@@ -80,7 +80,7 @@ def record(
     A run with nodes, by `deploy.over`, saves each row before the next round begins, unless `save_every` is given, and
     also saves its last round if it ends in an error. It resumes with all its nodes, also if some are down.
 
-    If a client is dropped or the model is not finite, a note or a warning says where the first NaN arose. For a small
+    If a client is dropped or the model is not finite, a note or the error says where the first NaN arose. For a small
     model, that repeats the rounds of the last two rows.
 
     At SIGTERM, which a cluster sends before it ends a job, all processes save the same row and exit with code 143. A
@@ -283,6 +283,7 @@ def record(
         _validate.Briefly(),
         contextlib.closing(moments) if isinstance(moments, Ahead) else contextlib.nullcontext(),
         doubts as paused,
+        divergence.to_the_end(),
         _named_lost_process(run),
         Saver(run.checkpoints, save_every, **saving) as saver,
         bar as advance,
@@ -348,7 +349,6 @@ def record(
             shown |= {"MFU": f"{100 * rates['mfu']:.1f} %"} if "mfu" in rates else {}
             advance(done, **shown)
             yield from handed_over(row, model)
-    divergence.end()
 
 
 def fairness(

@@ -47,6 +47,7 @@ class _Command(NamedTuple):
 
 _COMMAND: ContextVar[_Command] = ContextVar("command", default=_Command())  # noqa: B039
 _COMMON_FLAGS = {"--join-cluster": "join_cluster", "--strict": "strict", "--accept-changes": "accept_changes"}
+_COMMON_FLAGS |= {"--may-diverge": "may_diverge"}
 _PLOTS = (".png", ".pdf", ".svg")
 _ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {  # a name in a summary: its row in the table, and its format
     "clients_mean": ("mean of clients", "{:.1f} %".format),
@@ -116,7 +117,8 @@ def cli(
     own as `config.yaml`.
 
     `--join-cluster` calls `jfed.cluster.join(required=True)` first, and `--strict` calls `jfed.messages.strict`.
-    `--accept-changes` is passed on to `compare`. An experiment's own options of these names come first.
+    `--accept-changes` and `--may-diverge` are passed on to `compare`. An experiment's own options of these names come
+    first.
 
     The last line is the path of the experiment's plot. It goes to stderr, so that stdout ends with the summary.
 
@@ -317,7 +319,7 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
     with _opened(name, options, left_out) as (whole, _):
         _over_cells_folders.migrate(whole, name, options, arguments, values)
-        values |= {"accept_changes": True} if "--accept-changes" in _COMMAND.get().flags else {}
+        values |= {_COMMON_FLAGS[flag]: True for flag in _COMMAND.get().flags & {"--accept-changes", "--may-diverge"}}
         with _over_seeds_folders.kept(whole, name, options, values):
             return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 

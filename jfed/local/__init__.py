@@ -17,7 +17,7 @@ A loss is `loss(params, batch, key)` and returns one value an example, [B]. The 
 
 **Means over tokens.** A loss may return a pair `(total [B], count [B])` instead, as metrics do. The gradient is then
 that of `sum(total) / sum(count)` over all examples of a step. Clients still weigh by their examples in the average. The
-count is never differentiated. One that has a gradient gets a warning, since it may be meant as a term to log.
+count is never differentiated. One that has a gradient is refused, since it may be meant as a term to log.
 
 >>> import jax, jax.numpy as jnp, optax
 >>> def by_token(w, batch, key):  # x [B, T, D], y [B, T], -1 where there is no token
@@ -34,7 +34,7 @@ has their means under its metric `"terms"`, and a recorded run as the columns `t
 **Examples that influence each other**, as in normalisation by the batch or a contrastive loss. A client's last batch
 may be short, and is filled by repeating one of its rows. A loss that takes an argument `real`, [B] bool, sees which
 rows are the client's (at least one), and must leave the others out of whatever examples share; the values of the others
-do not count. A loss that needs `real` and does not take it is right only if no batch is short, and gets a warning, for
+do not count. A loss that needs `real` and does not take it is refused unless no batch is short; that is checked for
 models of up to 10^8 parameters. Only rows of one batch, or of one chunk of `full_batch`, influence each other.
 
 >>> def normalised(w, batch, key, real):

@@ -29,9 +29,9 @@ Either may be paired with a dict of terms to log. See `jfed.local`.
 """
 
 _SHORT_BATCH = (
-    "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch is "
-    "filled with copies of one example. Give drop_last=True, which leaves short batches out, or give the loss "
-    "an argument `real`, one bool per row, and ignore the rows where it is False."
+    "loss(params, batch, key): in this loss the examples of a batch influence each other, and a short batch is filled "
+    "with copies of one example. Give the loss an argument `real`, one bool per row, and ignore the rows where it is "
+    "False; or let local.sgd leave short batches out, by drop_last=True."
 )
 
 

@@ -342,7 +342,8 @@ def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
         place, real = places(client.size, t % batches, batch_size)
         row = client.start + shuffle.position(carry.order, place, client.size, epoch=t // batches)
         batch = _batch(shared, client, row, real, t)
-        return _added(carry, sums_of(shared, client, carry.params, lambda ahead: batch))
+        with _whole_batches.of_first_batches(batch_size):
+            return _added(carry, sums_of(shared, client, carry.params, lambda ahead: batch))
 
     return ClientWork(
         steps=lambda size: jnp.ones_like(jnp.asarray(size)),

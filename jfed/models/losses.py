@@ -50,13 +50,13 @@ def cross_entropy(model: AnyModel) -> Callable:
     | label | in [B, T] | in [B] |
     |---|---|---|
     | 0 to V - 1 | class | class |
-    | -1 | padding, ignored | no label; a warning if the labels of two classes are -1 and 1 |
+    | -1 | padding, ignored | no label; an error if the labels of two classes are -1 and 1 |
     | -100 | ignored | no label |
     | any other | no class | no class |
 
     A label that is no class is an error. A compiled program cannot raise one: there the example's loss, and every
     gradient through it, is NaN, so that no model silently trains on a wrong class. `data.population` with
-    `num_classes=` finds such labels beforehand, and `run.scan_rounds`, `run.iterate` and `run.evaluate` warn of labels
+    `num_classes=` finds such labels beforehand, and `run.scan_rounds`, `run.iterate` and `run.evaluate` refuse labels
     of V or more when they compile.
 
     The loss passes `key` on to `model.apply`; None means evaluation. If `model.apply` has an argument `real`, so has
@@ -157,7 +157,7 @@ def with_auxiliary_loss(apply: Callable[..., Tree]) -> Callable[..., tuple[Tree,
     evaluation or if nothing is sown. `apply` may be any function that applies models, such as `features_and_logits`.
 
     The module sees one microbatch at a time. In a federated round it also sees the repeated example that fills a short
-    batch, so jfed warns that examples influence each other. `model.call` and the networks of `vertical.split` do not
+    batch, so jfed refuses a short batch. `model.call` and the networks of `vertical.split` do not
     pass on sown losses. Intermediates are ignored unless the adapter's `losses` names them. In NNX, `losses="losses"`
     avoids flax's warning about `nnx.capture`.
 

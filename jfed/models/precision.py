@@ -36,7 +36,7 @@ def mixed_precision(model: Any, precision: Any = "bfloat16") -> Any:
     it computes from their norms. So none overflows while norms are below 1e19, and no step is skipped.
 
     A CPU rounds in the same way but multiplies in float32, so it shows the effect on accuracy and saves no time.
-    Rounding spoils finite differences, so FedKSeed refuses mixed precision and `perfedavg_hf` warns of bfloat16.
+    Rounding spoils finite differences, so FedKSeed refuses mixed precision, and `perfedavg_hf` bfloat16.
 
     The scales bring the norms just below 240, so no sum reaches 65504; this costs a reduction for each operand. A batch
     shares one scale, so a single huge row, such as 1e12, rounds the others to 0. Each client has its own scales, and

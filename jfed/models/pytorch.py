@@ -51,7 +51,7 @@ def from_torch(
     after another, and `mixed_precision` leaves them in the module's dtype. A Python loop over the chosen experts
     depends on data and is refused, as is PhiMoE for its `autograd.Function`. With `labels` among the inputs,
     `output="loss"` is transformers' own sum of the loss and the router's, one number for the batch. In a federated
-    round the router's loss also counts the example that pads a short batch, with a warning.
+    round the router's loss would count the example that pads a short batch, so such a batch is refused.
 
     Args:
       module: a `torch.nn.Module`, which is copied; or its class, or a function without arguments that makes it, which
@@ -104,8 +104,8 @@ def from_state_dict(model: Model, state_dict: Mapping[str, Any]) -> Tree:
 def torch_loss(model: AnyModel, criterion: Callable) -> Callable:
     """Makes the loss of any model from a PyTorch criterion, such as `nn.CrossEntropyLoss(label_smoothing=0.1)`.
 
-    `criterion(predictions, y)` is a module or a function. It is applied to each example as a batch of one, with a
-    warning if the mean of these is not its value for the batch. `nn.CrossEntropyLoss` and `nn.NLLLoss` also give
+    `criterion(predictions, y)` is a module or a function. It is applied to each example as a batch of one, and is
+    refused if the mean of these is not its value for the batch. `nn.CrossEntropyLoss` and `nn.NLLLoss` also give
     PyTorch's mean with class weights, sequences and an `ignore_index`: the loss then returns totals and counts.
     They take classes on the second axis, or else on the last. Other criteria get the module's own layout.
 

@@ -26,6 +26,14 @@ def keep(folder: Path, doubts: Iterable[Doubt]) -> None:
             _files.write(folder / FILE, json.dumps(content, indent=2))
 
 
+def drop(folder: Path, category: type[Warning]) -> None:
+    """Removes the warnings of a category from those that a folder has."""
+    with _lock:
+        held = _read(folder / FILE)
+        if (left := [doubt._asdict() for doubt in held if doubt.category != category.__name__]) or held:
+            _files.write(folder / FILE, json.dumps({"format": _formats.WARNINGS, "warnings": left}, indent=2))
+
+
 @contextlib.contextmanager
 def kept(folder: Path, *, writer: bool) -> Iterator[Callable[[], contextlib.AbstractContextManager]]:
     """Stores each warning of a block at once, so that a run which is killed keeps it too.
@@ -38,8 +46,10 @@ def kept(folder: Path, *, writer: bool) -> Iterator[Callable[[], contextlib.Abst
     def paused() -> Iterator[None]:
         nonlocal is_on
         is_on = False
-        yield
-        is_on = writer
+        try:
+            yield
+        finally:
+            is_on = writer
 
     with messages.collected(lambda doubt: keep(folder, [doubt]) if is_on else None):
         yield paused

@@ -366,8 +366,9 @@ def _first_sums(where: str, metrics: Traced, *, is_one_batch: bool = False) -> d
     if not may_mix and influence_each_other(metrics.function, *metrics.shapes):
         raise ValueError(
             f"{where}(metrics): in these metrics the examples of a batch influence each other, so the result would "
-            "depend on the batches and their padding. Compute each example independently, take all examples as one "
-            "batch, or give the function an argument `real`, one bool per row, and ignore the rows where it is False."
+            "depend on the batches and their padding. Compute each example independently, give run.evaluate all "
+            "examples as one batch, or give the function an argument `real`, one bool per row, and ignore the rows "
+            "where it is False."
         )
     return {name: jnp.zeros(2) for name in metrics.result}
 

@@ -27,7 +27,7 @@ def pooled(names, sites):
     scored = pooling.with_columns(Scored({name: metrics.NAMED[name] for name in names}))
     found = [Predictions(*site) for site in sites]
     each = {name: np.array([*map(one.of_predictions, found)]) for name, one in scored.metrics.items()}
-    sent = json.loads(json.dumps([pooling.statistics(scored.metrics, own) for own in found]))
+    sent = json.loads(json.dumps([pooling.statistics(scored.metrics, own, 5) for own in found]))
     return pooling.pooled(scored, each, sent, np.array([np.sum(y != -100) for y, _ in sites]))
 
 
@@ -59,7 +59,7 @@ def test_metrics_of_amounts_are_exact():
 def test_no_group_has_fewer_than_five_rows_and_equal_scores_stay_together(rows):
     rng = np.random.default_rng(rows)
     y, scores = rng.integers(2, size=rows), rng.normal(size=rows).round(1)
-    for groups in pooling.statistics({"auc": metrics.NAMED["auc"]}, Predictions(y, scores))["groups"]:
+    for groups in pooling.statistics({"auc": metrics.NAMED["auc"]}, Predictions(y, scores), len(y)).get("groups", []):
         sizes = [positives + negatives for _, positives, negatives in groups]
         assert sum(sizes) == rows * (rows >= 5) and min(sizes, default=5) >= 5
     assert pooled(["auc"], [(y, np.full(rows, 0.1)), (np.arange(7) % 2, np.full(7, 0.1))]) == {"estimated_auc": 0.5}

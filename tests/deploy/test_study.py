@@ -62,6 +62,7 @@ STUDIES = {
     "several runs": {"methods": ["scaffold", "fedprox:mu=0.1"], "seeds": 2, "cohort": 1, "model": "mlp:4"},
     "personal models": {"methods": ["ditto", "fedper", "perfedavg"], "model": "mlp:4"},
     "amounts": {"label": "age", "task": "regression", "metric": None, "metrics": ["r2", "mae"]},
+    "a halved rate": {"label": "age", "task": "regression", "metric": None, "standardise": False},
     "other metrics": {"metric": "f1", "metrics": ["mcc", "balanced_accuracy", "average_precision"], "seeds": 2},
     "several classes": {"label": "cp", "metrics": ["f1", "f1_weighted", "auc_ovo", "auc_micro", "top5_accuracy"]},
     "rare words": {},

@@ -15,7 +15,14 @@ def overflows(t):
 
 
 def compared(out, **options):
-    options |= {"model": "mlp:8", "every": 1, "learning_rate": 0.02, "decay": overflows, "rounds": 5}
+    options |= {
+        "model": "mlp:8",
+        "every": 1,
+        "learning_rate": 0.02,
+        "decay": overflows,
+        "rounds": 5,
+        "may_diverge": True,
+    }
     with pytest.warns(messages.DoubtfulTraining):
         return small_comparisons.compared(["fedavg"], out, train=AMOUNTS[0], test=AMOUNTS[1], **options)
 

@@ -64,10 +64,11 @@ def test_a_word_means_what_it_says(words, name, value, asked):
     assert cell.values[name] == value and type(cell.values[name]) is type(value)
 
 
-def test_a_repeated_option_replaces_the_earlier_one_and_says_so(asked, capsys):
-    arguments = asked("--methods fedavg --tune epochs=1,2 --methods fedprox --tune mu=0.1 --rounds 1 --rounds 2")
-    assert (arguments["methods"], [*arguments["tune"]], arguments["rounds"]) == (["fedprox"], ["epochs", "mu"], 2)
-    assert capsys.readouterr().err.count("only the last") == 2
+def test_a_repeated_option_adds_up_or_is_refused(asked):
+    arguments = asked("--methods fedavg --tune epochs=1,2 --tune mu=0.1 --rounds 2 --rounds 2")
+    assert ([*arguments["tune"]], arguments["rounds"]) == (["epochs", "mu"], 2)
+    with pytest.raises(ValueError, match="--rounds is given twice"):
+        asked("--methods fedavg --rounds 1 --rounds 2")
 
 
 def test_methods_that_are_added_without_values_get_the_saved_ones(asked, tmp_path):

@@ -105,7 +105,8 @@ def test_test_images_that_were_read_apart_are_refused():
 
 @pytest.mark.parametrize("standardise", [False, True])
 def test_the_user_is_told_if_a_model_object_gets_bytes(standardise, capsys):
-    cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=models.mlp(768, 4, 4), standardise=standardise)
+    own = models.from_pair(lambda key: np.zeros((768, 4), "f"), lambda w, x: x.reshape(len(x), -1) @ w)
+    cell_of(data.Images(EXAMPLES, EXAMPLES, [], []), model=own, standardise=standardise)
     assert capsys.readouterr().err.count("as bytes") == (not standardise)
 
 

@@ -58,6 +58,7 @@ def test_a_model_is_loaded_only_for_the_round_that_the_table_reports(tmp_path):
     compared(["fedavg"], tmp_path, result="best", **given)
     with pytest.raises(ValueError, match="kept the model of round 3, but its table now reports round 1"):
         loss_of(tmp_path, "fedavg")
+    assert loss_of(tmp_path, "fedavg", round=3) == pytest.approx(curve[-1], rel=1e-5)
     compared(["fedavg"], tmp_path, result="best", keep_models=True, **given)
     assert loss_of(tmp_path, "fedavg") == pytest.approx(curve[0], rel=1e-5)
     compared(["fedavg"], tmp_path, **given)

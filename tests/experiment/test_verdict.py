@@ -102,7 +102,7 @@ def test_only_a_regression_without_privacy_or_a_given_rate_takes_its_rate_from_t
         cell, *_ = cells_of(["fedavg"], model="logistic_regression", train=train, test=0.2, **values)
         return cell.values["learning_rate"]
 
-    assert rate() < 1e-3
+    assert max(rate(), rate(result="validation"), rate(hold_out=1), rate(patience=2)) < 1e-3
     assert rate(learning_rate=0.05) == rate(wide | {"y": TRAIN["y"]}) == rate(wide | {"x": TRAIN["x"]}) == 0.05
     assert rate(privacy="local:8", public_data=wide) == 0.05
 
@@ -118,3 +118,19 @@ def test_the_default_rate_trains_on_the_flights(model, tmp_path):
         ["fedavg", "local_only"], model, flights, rounds=20, seeds=1, out=tmp_path, time="date", **FLIGHTS
     )
     assert max(result.final("fedavg"), result.final("local_only")) < flights["minutes"].std() / 4
+
+
+@pytest.mark.filterwarnings("ignore::jfed.messages.Diverged")
+@pytest.mark.parametrize(
+    "options", cases({"stop": True, "target": 0.01, "every": 3}, further=[{"aggregator": "median"}])
+)
+def test_neither_an_early_stop_nor_a_defence_hides_a_lost_client(options, tmp_path):
+    def ours(work, **options):
+        def finish(shared, client, carry):
+            update, added = work.finish(shared, client, carry)
+            return jax.tree.map(lambda x: jnp.where(client.ids == 4, jnp.nan, x), update), added
+
+        return algorithms.federated(work._replace(finish=finish), **options)
+
+    with pytest.raises(ValueError, match="a client does not count"):
+        compared([ours], tmp_path, cohort=6, rounds=6, **options)

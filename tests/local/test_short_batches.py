@@ -130,4 +130,5 @@ def test_it_trains_on_clients_that_the_batch_size_divides_and_never_counts_anoth
         return run.scan_rounds(method, sampler, own, method.init(W), key, rounds=1)
 
     np.testing.assert_allclose(after(5)[0].params, right, rtol=1e-4, atol=1e-5)
-    assert after(4)[1]["dropped"] == 1
+    with pytest.raises(ValueError, match="influence each other"):
+        after(4)

@@ -46,8 +46,8 @@ FAULTS = [
     Fault(
         "short batches: a program that was traced for whole batches trains on a short one",
         "jfed/_training/_whole_batches.py",
-        "1, jnp.nan)",
-        "1, 1.0)",
+        "_relied_on.add(len(real))",
+        "pass",
         "tests/local/test_short_batches.py -k that_the_batch_size_divides",
     ),
     Fault(

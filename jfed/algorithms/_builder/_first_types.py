@@ -36,7 +36,7 @@ def typed(at_client: AtClient, at_server: AtServer, down: Callable | None) -> tu
         starts = {name: own} | {kind: make(params) for kind, make in makers.items() if make is not None}
         while count := _whole_numbers(starts):  # a float may make another in the next round
             stored: dict[str, Tree] = {}
-            # A function may need examples; the round then warns of what it cuts.
+            # A function may need examples; the round then refuses what it would cut.
             with _purity.tracing(at_client, at_server, {"down": down}), contextlib.suppress(Exception):
                 jax.eval_shape(functools.partial(_trace, at_client, at_server, down, starts, stored), params)
             with contextlib.suppress(ValueError):  # the round refuses a state of another structure

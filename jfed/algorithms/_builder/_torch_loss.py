@@ -18,7 +18,7 @@ def torch_loss(function: Callable) -> Callable[[Forward, Tree], Any]:
     """Makes a client's `loss` from one that is written in PyTorch, for a model that is a PyTorch module.
 
     The function is converted and checked as the module is, and runs in the compiled round. So it cannot branch on the
-    values of tensors. A client's last, short batch has the loss that PyTorch gives for it, or else a warning says so.
+    values of tensors. A client's last, short batch has the loss that PyTorch gives for it, or else is refused.
 
     The padding of a short batch is left out of sums, means, medians, maxima, softmaxes and products over the batch, and
     out of factors such as `1 / x.size(0)`. A loss that draws at random, other than by dropout, is not compared with

@@ -36,7 +36,7 @@ FEWEST_ROWS = 5
 SMALLEST_SITE = 10
 """The training rows of a site that shares any summary."""
 
-_MOST_WORDS = 20  # that a site shares of a column which is not declared to hold categories; more may be names
+_MOST_WORDS = 20  # in a column whose common ones a site shares without a declaration; more may be names
 _WHERE = "the sites"
 
 
@@ -105,8 +105,9 @@ def shared(own: Table, whole: Summary, rows: np.ndarray) -> Summary:
         place += features.shape[1]
         is_gap = features[:, -1] == 1 if name in own.rules.gaps else np.zeros(len(x), bool)
         if isinstance(learned, list):
-            words = list(itertools.compress(learned, are_shared(features[:, : len(learned)].sum(0))))
-            _check_declared(name, words, whole["words"])
+            counts = features[:, : len(learned)].sum(0)
+            if words := list(itertools.compress(learned, are_shared(counts))):
+                _check_declared(name, np.count_nonzero(counts), whole["words"])
             columns.append(_column(name, words, len(x), int(is_gap.sum())))
         else:
             mean = 0.0 if is_gap.all() else float(features[~is_gap, 0].mean(dtype=float))
@@ -126,9 +127,9 @@ def are_shared(counts: np.ndarray) -> np.ndarray:
     return is_common & (2 * np.sum(counts * is_common, -1, keepdims=True) >= np.sum(counts, -1, keepdims=True))
 
 
-def _check_declared(name: str, words: Sequence[str], declared: Sequence[str]) -> None:
-    """Refuses many words that each have several rows, as the names of patients with several visits do."""
-    if len(words) > _MOST_WORDS and _cells.folded(name) not in map(_cells.folded, declared):
+def _check_declared(name: str, different: int, declared: Sequence[str]) -> None:
+    """Refuses to share any word of a column with many, since the common ones may name patients with several visits."""
+    if different > _MOST_WORDS and _cells.folded(name) not in map(_cells.folded, declared):
         raise ValueError(
             f"the column {name!r} has more than {_MOST_WORDS} different words, which may be names or ids, so they stay "
             "at the site. List the column in leave_out=, or in words= if all machines may learn its categories."

@@ -3,7 +3,7 @@
 FLTrust's server takes as many steps as an average client. Model replacement scales the update by m divided by the mean
 number of attackers, which suits a server learning rate of 1.
 
-`compare` warns if RLR's threshold exceeds the number of updates, as it may after bucketing, since RLR then reverses
+`compare` refuses an RLR whose threshold exceeds the number of updates, as after bucketing, since it then reverses
 every coordinate. ALIE takes its paper's z, which can be 0 or negative with one or two attackers per round; `compare`
 then warns, and "alie:z=1.5" sets it. It also warns if attackers would rarely be drawn, or a trigger would not show.
 

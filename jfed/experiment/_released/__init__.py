@@ -93,7 +93,7 @@ def blueprint(stored: Description, facts: Mapping[str, str]) -> Blueprint:
     if re.search("standardised|normalised", facts.get("graph", "") + facts.get("problem", "")):
         raise ValueError(
             "load_model: this folder is from an earlier jfed and does not record how the features were scaled. Resume "
-            "the comparison once, which records the scaling and trains nothing."
+            "the comparison once, which records the scaling; for a graph, read the weights from the run's models.npz."
         )
     return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)
 

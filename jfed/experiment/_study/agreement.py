@@ -31,6 +31,7 @@ class Agreement(NamedTuple):
     rules: Rules
     task: Literal["classes", "regression"]
     scaling: dict[str, Any]  # the fields `inputs` and `targets` of a blueprint
+    rates: dict[str, float]  # the least of the sites' stable rates of a regression, for "raw" and "scaled" inputs
     is_declared: bool  # whether rules and scaling come from elsewhere than the sites' rows
     reading: Json  # the options that say what a table means, such as `label` and `leave_out`
     study: str  # a random word that tells it from other studies on the same tables

@@ -97,13 +97,17 @@ def agreed(ask_all: AskAll, sites: list[str], declared: Encoding | None, reading
             f"site {having!r} has a test file, but site {lacking!r} has none. Use the same `test` in the configuration "
             "of all sites: either a share, or a file for each site."
         )
-    encoding = declared
+    encoding, rates = declared, {}
     if encoding is None:
         summaries = dict(zip(sites, ask_all(wire.DESCRIBE, {"rows": rows}), strict=True))
         encoding = _encoding_of(_without_rows(summaries, reading["task"]))
-        moments = ask_all(wire.MEASURE, {"rows": rows, "rules": encoding.rules._asdict(), "task": encoding.task})
+        asked = {"rows": rows, "rules": encoding.rules._asdict(), "task": encoding.task}
+        moments = ask_all(wire.MEASURE, asked)
         encoding = encoding._replace(scaling=agreement.scaling(moments, [own["rows"] for own in summaries.values()]))
-    own = {"is_declared": declared is not None, "reading": reading, "study": secrets.token_hex(8)}
+        if encoding.task == "regression":
+            stable = ask_all(wire.MEASURE, asked | {"inputs": encoding.scaling["inputs"]})
+            rates = {name: min(float(own[name]) for own in stable) for name in ("raw", "scaled")}
+    own = {"rates": rates, "is_declared": declared is not None, "reading": reading, "study": secrets.token_hex(8)}
     return Agreement(sites, rows, test_rows if any(test_rows) else [], *encoding, **own)  # type: ignore[arg-type]
 
 

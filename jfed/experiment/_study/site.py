@@ -16,7 +16,7 @@ from jfed import data, deploy, messages
 from jfed._distributed._transport import most_bytes
 from jfed._storage import _files
 from jfed._training._labels import NO_LABEL
-from jfed.core import Tree
+from jfed.core import Population, Tree
 from jfed.data._tables import _cells, _sites
 from jfed.data.table import Rules
 from jfed.deploy import _works, processes
@@ -27,7 +27,7 @@ from jfed.experiment._study import agreement, first_exchange, terms, wire
 from jfed.experiment._study.agreement import Agreement
 from jfed.experiment._study.own_plan import KEEPS, Plan, Run
 from jfed.experiment._study.wire import Json
-from jfed.experiment._workloads import pooling
+from jfed.experiment._workloads import pooling, rates
 from jfed.experiment._workloads.evaluation import with_root
 from jfed.experiment.cell import initial
 from jfed.experiment.folder import _folder
@@ -140,8 +140,11 @@ class Site:
 
     def _measured(self, header: Json) -> Json:
         rows, rules, task = self._rows_to_describe(header), Rules(**header["rules"]), header["task"]
-        examples = self._read(self._files[self.name], rules, task)
-        return agreement.moments(jax.tree.map(lambda x: x[rows], examples), task)
+        examples = jax.tree.map(lambda x: x[rows], self._read(self._files[self.name], rules, task))
+        if "inputs" not in header:
+            return agreement.moments(examples, task)
+        own = Population(examples, np.zeros(1, np.int32), np.array([len(rows)], np.int32))
+        return {"raw": rates.stable(own, None), "scaled": rates.stable(own, header["inputs"])}
 
     def _rows_to_describe(self, header: Json) -> np.ndarray:
         """Its training rows, unless it has a budget."""
@@ -185,7 +188,7 @@ class Site:
         labels, found = run.examples["y"][agreement.rows_of(parts[part], self.client)], self._plan.predictions
         rows = len(labels) if self._plan.agreement.task == "regression" else int(np.sum(labels != NO_LABEL))
         return {"scores": scores, "rows": rows} | (
-            {"statistics": pooling.statistics(scored.metrics, found)} if found else {}
+            {"statistics": pooling.statistics(scored.metrics, found, rows)} if found else {}
         )
 
     def _kept(self, header: Json, arrays: list[np.ndarray]) -> Json:

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Self
 
 import jax
@@ -56,11 +56,17 @@ class Examples(Workload):
 
     @functools.cached_property
     def stable_rate(self) -> float | None:
-        """That of a regression by the usual loss, unless its examples are elsewhere or have yet to arrive."""
-        has_own_loss = "loss" in self.request.values
-        if not self.task.is_regression or has_own_loss or self.sites is not None or self.clients.are_streams:
+        """That of a regression by the usual loss, from the clients that train in seed 0."""
+        return self.rate_for(lambda: self.clients.at_start(self.clients.of_seed(0)[0]))
+
+    def rate_for(self, population: Callable[[], Population]) -> float | None:
+        """None if the encoding comes from elsewhere, as under privacy, so that the examples must decide nothing."""
+        if not self.task.is_regression or "loss" in self.request.values or self.has_public_data or self.origin:
             return None
-        return rates.stable(self.clients.of_seed(0)[0], self.blueprint.inputs)
+        return self._rate_of(population())
+
+    def _rate_of(self, population: Population) -> float | None:
+        return rates.stable(population, self.blueprint.inputs)
 
     def caption(self, facts: Facts, outline: Outline) -> Facts:
         """Adds the task, how the inputs are scaled, and the accuracy of a guess, for `report/_chance`."""
@@ -102,7 +108,9 @@ def workload(request: Request) -> Examples:
     clients = dataclasses.replace(clients_of(options), gap=source.gap, test_shots=test_shots)
     train = first_examples(options["train"])
     blueprint, task = objective.planned(request, train)
-    if source.public is None and (source.rules is not None or _is_scaled_by_data(request, blueprint)):
+    if (source.public is None or source.has_site_files) and (
+        source.rules is not None or _is_scaled_by_data(request, blueprint)
+    ):
         clients = fitting.with_one_split(clients, request)
     if isinstance(clients.test, float) and _is_scaled_by_data(request, blueprint):
         blueprint = blueprint._replace(**_statistics(request, blueprint, fitting.trained_on(clients, request)))

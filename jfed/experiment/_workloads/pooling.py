@@ -53,9 +53,11 @@ def column_of(scored: Scored, name: str) -> str:
     return next((prefix + name for prefix in (_ESTIMATED, _SITE_MEAN) if prefix + name in scored.metrics), name)
 
 
-def statistics(metrics: Mapping[str, Metric], found: Predictions) -> Statistics:
-    """What these metrics need of the predictions at one site."""
+def statistics(metrics: Mapping[str, Metric], found: Predictions, rows: int) -> Statistics:
+    """What these metrics need of the predictions for the rows of one site; nothing if it has very few."""
     functions, own = {metric.function for metric in metrics.values()}, {}
+    if rows < _GROUP:
+        return own
     if functions & {*_OF_COUNTS}:
         own["counts"] = np.array(found.counts()).tolist()
     if functions & {*_OF_RANKS}:

@@ -27,7 +27,7 @@ def stable(population: Population, moments: Sequence[Sequence[float]] | None) ->
     """
     usual, batch_size = OPTIONS["learning_rate"].default, OPTIONS["batch_size"].default
     x = population.examples.get("x") if isinstance(population.examples, Mapping) else None
-    if not isinstance(x, jax.Array) or x.ndim != 2 or not jnp.issubdtype(x.dtype, jnp.floating):
+    if not isinstance(x, np.ndarray | jax.Array) or x.ndim != 2 or not jnp.issubdtype(x.dtype, jnp.floating):
         return None
     x, (mean, deviation) = np.asarray(x), np.asarray(moments or ([0.0], [1.0]), float)
     clients = [
@@ -35,6 +35,9 @@ def stable(population: Population, moments: Sequence[Sequence[float]] | None) ->
         for start, size in zip(np.asarray(population.start), np.asarray(population.size), strict=True)
         if size
     ]
+
+    if not clients:
+        return None
 
     def inputs(rows: np.ndarray) -> np.ndarray:
         seen = np.nan_to_num((rows - mean) / deviation, posinf=0, neginf=0)

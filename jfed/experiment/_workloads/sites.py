@@ -4,7 +4,7 @@ import dataclasses
 from typing import Self
 
 from jfed import declare
-from jfed.core import Algorithm
+from jfed.core import Algorithm, Population
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import blueprints, examples, pooling
 from jfed.experiment._workloads.evaluation import Evaluation
@@ -31,6 +31,9 @@ class AtSites(examples.Examples):
         """Adds the columns of the metrics that cannot be pooled."""
         other = super().with_blueprint(fields)
         return dataclasses.replace(other, scored=pooling.with_columns(other.scored))
+
+    def _rate_of(self, population: Population) -> float | None:
+        return self.sites.agreement.rates.get("raw" if self.blueprint.inputs is None else "scaled")
 
     def description(self) -> Values:
         """Adds the agreement, which placeholders do not show."""

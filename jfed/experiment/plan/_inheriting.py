@@ -120,7 +120,7 @@ def _check_hidden(cell: Cell, algorithm: Algorithm) -> None:
         if inner.in_python:
             raise ValueError(
                 f"compare: jfed cannot compile {cell.label}, because this hand-built Algorithm hides {inner.name}, "
-                f"whose round is Python. {_undeclared.FIX}."
+                f"whose round is Python. {_undeclared.FIX}"
             )
         declared = _inherited(cell, (*_declaration.of(algorithm).calls, *inner.calls))
         has_other_test = cell.evaluate is None and _kinds(declared, algorithm) != _kinds(cell.declared, algorithm)
@@ -128,7 +128,7 @@ def _check_hidden(cell: Cell, algorithm: Algorithm) -> None:
         if has_other_test or notes_training or _of_training(declared) != _of_training(cell.declared):
             raise ValueError(
                 f"compare: {cell.label} hides {inner.name} inside a hand-built Algorithm, so it would not be trained "
-                f"and tested as {inner.name} is. {_undeclared.FIX}."
+                f"and tested as {inner.name} is. {_undeclared.FIX}"
             )
 
 

@@ -1,6 +1,8 @@
 """Finds that a recorded run has diverged or has lost updates for good, and says where that has arisen."""
 
 import collections
+import contextlib
+from collections.abc import Iterator
 
 import jax
 import numpy as np
@@ -76,8 +78,18 @@ class Divergence:
         self._has_diverged = True
         self._fail(what, fix)
 
-    def end(self) -> None:
-        """Checks what only the whole run shows, once it is saved."""
+    @contextlib.contextmanager
+    def to_the_end(self) -> Iterator[None]:
+        """Checks what only the whole run shows, once it is saved; a caller that stops early can get only a warning."""
+        try:
+            yield
+        except GeneratorExit:
+            if self._may_diverge:
+                self._end()
+            raise
+        self._end()
+
+    def _end(self) -> None:
         if not self._rounds or self._has_diverged:
             return
         if self._was_widened:

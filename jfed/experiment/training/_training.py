@@ -31,7 +31,7 @@ from jfed.experiment.training import _floats, _keeping, _participation, _seeds, 
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.experiment.training._padding import Padded, Room
-from jfed.report import _stored_costs
+from jfed.report import _doubts, _stored_costs
 from jfed.report._cells import final_summary, last_round, seed_folder
 from jfed.report._numbers import diverged
 from jfed.report._tested import BY_CLIENT
@@ -367,6 +367,8 @@ def _donates(cell: Cell, state: Tree) -> bool:
 
 def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
     """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
+    for folder in (run.folder, run.folder.parent) if run.finished else ():  # its new end is judged again
+        _doubts.drop(folder, messages.Diverged)
     if _lacks_chosen_model(run, cell, goal):
         messages.note(
             f"{title} starts again from round 0 to recover the model of its best round, which was not saved the first "

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from jfed import messages, report
 from jfed._training import _effects
+from jfed.experiment._attacks.threat_model import is_none
 from jfed.experiment.cell import Cell
 from jfed.experiment.training._tasks import Call
 from jfed.report import _caveats, _doubts
@@ -35,16 +36,16 @@ def check_trained(result: report.Comparison, call: Call, runs: Mapping[int, repo
             continue
         check_options(cell, _caveats.events_in(run.folder))
         found = [one.text for one in _doubts.warnings_of(run.folder) if one.category == messages.Diverged.__name__]
-        if found and not (may_diverge or _is_a_finding(result, cell, call)):
+        if found and not (may_diverge or _is_a_finding(result, cell)):
             raise ValueError(
                 f"compare: in {cell.title}, {found[0].removeprefix('record: ')} To see the table as it is, give "
                 f"out={str(run.folder.parent)!r}, resume=True and may_diverge=True."
             )
 
 
-def _is_a_finding(result: report.Comparison, cell: Cell, call: Call) -> bool:
-    """Whether an attack is at work, an earlier round gives the result, or the method trains in another setting."""
-    if cell.threat is not None:
+def _is_a_finding(result: report.Comparison, cell: Cell) -> bool:
+    """Whether an attack is at work, or the table marks the divergence of a method that trains in another setting."""
+    if cell.threat is not None and "attack" in cell.threat.names and not is_none(cell.first().values.get("attack")):
         return True
     lost = {one.setting: diverged(one.curves).any() for one in result.cells if one.method == cell.label}
-    return lost[cell.setting] and (call.goal.result != "last" or not all(lost.values()))
+    return lost[cell.setting] and not all(lost.values())

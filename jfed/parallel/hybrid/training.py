@@ -208,7 +208,7 @@ def _start(method: _Method, one_optimizer: bool, params: HybridParams) -> Hybrid
 
 
 def _check_batch(method: _Method, state: HybridState, batch: Tree) -> None:
-    """Rejects a batch that cannot be split, and warns of models or losses in which examples influence each other."""
+    """Rejects a batch that cannot be split, and models or losses in which examples influence each other."""
     where, n, divisor = method.where, method.team.count, method.turns.divisor
     why = f"the axis {method.team.axis_name!r} has {n} workers, which need equal shares of the batch"
     cut = f", and each share is divided again into {divisor} equal parts" if divisor > 1 else ""

@@ -176,7 +176,7 @@ def rows(where: str, placing: Placing, batch: Tree, microbatches: int) -> Tree:
 
 
 def check_layered(where: str, model: Layered, shapes: Parts, batch: Tree, parts: int) -> None:
-    """Warns if there are several parts, and examples influence each other in a user's layered model.
+    """Refuses several parts if examples influence each other in a user's layered model.
 
     Models of the kit treat examples one by one. `shapes` has blocks [v, n, ...], and the batch leaves [B, ...].
     """

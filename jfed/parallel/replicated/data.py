@@ -67,7 +67,7 @@ def data_parallel(
     An `all_reduce` of your own gets the tree if it can take one, and otherwise all arrays of one dtype as one vector,
     of any length. Without an uplink, it also gets `key` and `round` if it names them, as in DiLoCo. When the step is
     traced, jfed tries it on a tiny input. It refuses an exact one that returns the mean, or different results on
-    different workers, and warns of other wrong sums, also at a length that the workers do not divide. One that takes
+    different workers, and other wrong sums, also at a length that the workers do not divide. One that takes
     `key` may be as lossy as it likes. There is no trial above 128 workers. One that spans several axes, or leaves
     workers out of a `ppermute`, is tried only if a single process has all devices.
 
@@ -90,7 +90,7 @@ def data_parallel(
       accumulate: m; each worker splits its share into m microbatches, and averages their gradients before it sends.
       separate: treat each microbatch as a batch of its own, whose examples may influence each other, as in batch
         normalisation per worker. The result then depends on n and m; running statistics are the workers' mean.
-        Without it, such a loss is treated alike, with a warning.
+        Without it, such a loss is refused.
       gradient_norm: adds the metric `"gradient_norm"`, the Euclidean norm of what the optimizer is given.
 
     Returns:

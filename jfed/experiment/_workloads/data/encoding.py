@@ -105,6 +105,19 @@ def read(folder: Path) -> Encoding:
         return Encoding(**fields | {"rules": fields["rules"] and stored_rules(fields["rules"], folder / FILE)})
 
 
+def makes_way(folder: Path, rules: "Rules | None") -> bool:
+    """Whether these rules suit all models in a folder. If not, each keeps its own, and the folder then has none."""
+    models = [path.parent for path in folder.glob("**/models.npz") if "set_aside" not in path.relative_to(folder).parts]
+    own = {one: found for one in models if (found := read(one)).rules is not None}
+    if rules is not None and all(have_same_inputs(rules, one.rules) for one in own.values() if one.rules):
+        return True
+    if (folder / RULES).exists() and rules is not None:
+        for one in (one for one in own if not (one / FILE).exists()):
+            write(one, own[one])
+        (folder / RULES).unlink()
+    return False
+
+
 def of_comparison(folder: Path) -> Encoding:
     """The encoding with which a comparison has read the data of the runs in or below a folder."""
     from jfed.data.table import stored_rules

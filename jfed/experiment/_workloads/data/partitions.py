@@ -3,7 +3,7 @@
 Their numbers count the rows of the training set as it was read, before any test examples are held out.
 
 A `.txt` file may hold a dict as Python prints it. A partitioner of flwr-datasets serves for other data too, by their
-column "label". Clients without rows are left out, and a row of several clients gets a warning.
+column "label". Clients without rows are left out, and a row of several clients is refused.
 
 Notation: E examples.
 """

@@ -2,8 +2,7 @@
 
 The stages share one compiled program, and the state of the method passes through them.
 
-No model is standardised with the examples that the clients to forget hold in seed 0. The exception is a graph, whose
-features are standardised over all nodes; `compare` warns of that.
+No model is standardised with the examples that the clients to forget hold in seed 0.
 """
 
 from collections.abc import Callable, Sequence

@@ -57,6 +57,13 @@ class InScenario(Workload):
         workload = _wrapped(self.plain.with_blueprint(fields), self.clients.scenario, self.request)
         return dataclasses.replace(workload, clients=self.clients)
 
+    @functools.cached_property
+    def stable_rate(self) -> float | None:
+        """That for the clients of the scenario, unless some of them are to be forgotten."""
+        if self.clients.leaving or not isinstance(self.plain, Examples):
+            return None
+        return self.plain.rate_for(lambda: self.clients.of_seed(0)[0])
+
     def defaults(self, declared: declare.Method) -> Values:
         """In unlearning all clients take part, and those to forget are the attackers."""
         leaving = self.clients.leaving
