@@ -22,7 +22,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _offload, _unread, declare, report, tree
-from jfed._gpu import compiler
 from jfed._jax.equality.arrays import fetched
 from jfed._programs import _executables
 from jfed._storage import _files, _snapshots
@@ -121,7 +120,7 @@ def write(
 
 def _compiled(model_of: Callable, source: Tree) -> Callable[[int], Tree]:
     """`client -> model_of(source, client)`, by a program that equal methods share."""
-    return functools.partial(_executables.call, compiler.jit(model_of), 0, source)
+    return functools.partial(_executables.call, jax.jit(model_of), 0, source)
 
 
 def write_contents(folder: Path, contents: Contents) -> None:

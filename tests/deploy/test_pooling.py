@@ -59,7 +59,9 @@ def test_metrics_of_amounts_are_exact():
 def test_no_group_has_fewer_than_five_rows_and_equal_scores_stay_together(rows):
     rng = np.random.default_rng(rows)
     y, scores = rng.integers(2, size=rows), rng.normal(size=rows).round(1)
-    for groups in pooling.statistics({"auc": metrics.NAMED["auc"]}, Predictions(y, scores), len(y)).get("groups", []):
+    sent = pooling.statistics({"auc": metrics.NAMED["auc"]}, Predictions(y, scores), rows)
+    assert bool(sent) == (rows >= 5)
+    for groups in sent.get("groups", []):
         sizes = [positives + negatives for _, positives, negatives in groups]
-        assert sum(sizes) == rows * (rows >= 5) and min(sizes, default=5) >= 5
+        assert sum(sizes) == rows and min(sizes) >= 5
     assert pooled(["auc"], [(y, np.full(rows, 0.1)), (np.arange(7) % 2, np.full(7, 0.1))]) == {"estimated_auc": 0.5}
