@@ -312,6 +312,12 @@ def of(eqn: JaxprEqn) -> Holder | None:
     return None if kind is None else kind(eqn.params, len(eqn.invars))
 
 
+def of_primitive(primitive: Primitive, parameters: Mapping[str, Any], operands: int) -> Holder | None:
+    """As `of`, for an operation with so many operands that is not yet part of a program."""
+    kind = _HOLDERS.get(primitive.name)
+    return None if kind is None else kind(parameters, operands)
+
+
 def opened(eqn: JaxprEqn, keep: Kinds = ()) -> ClosedJaxpr | None:
     """The program that computes an operation from its operands; None if it has none, or is of a kind to `keep`."""
     holder = of(eqn)

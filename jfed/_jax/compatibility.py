@@ -111,6 +111,40 @@ def trace_of(x: jax.core.Tracer) -> Any:
     return x._trace
 
 
+def unbatched(x: Any) -> Any:
+    """The array whose rows a `vmap` maps, or else `x` itself."""
+    from jax._src.interpreters.batching import BatchTracer
+
+    while isinstance(x, BatchTracer):
+        x = x.val
+    return x
+
+
+def intercept(trace: Any, rule: Callable[[Any, Any, Sequence, dict], Any]) -> None:
+    """Lets `rule(trace, primitive, operands, parameters)` compute the operations that one trace records from now on.
+
+    The rule runs within that trace, and returns None for an operation that is recorded as usual. Only a trace that
+    takes a derivative or makes a program is changed, and by one rule at most.
+    """
+    from jax._src.interpreters import ad
+    from jax._src.interpreters.partial_eval import DynamicJaxprTrace
+
+    if type(trace) in (ad.JVPTrace, ad.LinearizeTrace, DynamicJaxprTrace):
+        trace.__class__ = _intercepting(type(trace), rule)
+
+
+@functools.cache
+def _intercepting(kind: Any, rule: Callable) -> type:
+    from jax._src import core
+
+    def process_primitive(trace: Any, primitive: Any, operands: Sequence, parameters: dict) -> Any:
+        with core.set_current_trace(trace):
+            results = rule(trace, primitive, operands, parameters)
+        return kind.process_primitive(trace, primitive, operands, parameters) if results is None else results
+
+    return type(kind.__name__, (kind,), {"__slots__": (), "process_primitive": process_primitive})
+
+
 def check_by_program(primitive: Any, program_of: Callable[..., Any]) -> None:
     """Lets `checkify` check `program_of(*operands, **parameters)` in place of a primitive of jfed."""
     from jax._src import checkify

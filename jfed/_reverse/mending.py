@@ -64,6 +64,20 @@ def mended(program: ClosedJaxpr) -> ClosedJaxpr:
     return within(program, has_served=False)
 
 
+def stops_derivative(program: ClosedJaxpr, has_served: bool = False) -> bool:
+    """Whether a program has a `stop_gradient` or `custom_vjp` that `mended` passes, outside the calls which do that."""
+    for eqn in program.jaxpr.eqns:
+        holder = bodies.of(eqn)
+        if eqn.primitive.name == "stop_gradient" or isinstance(holder, bodies.CustomVjp):
+            if has_served or compatibility.was_differentiated(eqn):
+                return True
+        elif isinstance(holder, ENTERED) and eqn.primitive.name != bodies.REVERSIBLE:
+            serves = has_served or compatibility.was_differentiated(eqn)
+            if any(stops_derivative(body, serves) for body in holder.bodies):
+                return True
+    return False
+
+
 def _plain_root(x: jax.Array, **parameters: Any) -> jax.Array:
     return lax.sqrt_p.bind(x, **parameters)
 

@@ -4,32 +4,43 @@ The gradient of a model with batch normalisation is no derivative: at its runnin
 An optimizer needs that, but a loss after training would pass it back through the rounds. A model cannot see which of
 the two it is asked for, so training notes the tracers that it returns, and a round also the transformations around it,
 whose tracers may come from it through a user's loop. A gradient for an optimizer makes new ones.
+
+A model within a later `jit`, `checkpoint`, loop or branch sees other tracers, and JAX may have kept its program from
+any earlier call. So that program stays the one for optimizers, and the noted transformation puts it into a `call`.
 """
 
 import functools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 import jax
+from jax.extend.core import Primitive
 
 from jfed import _marks
-from jfed._jax import compatibility
-from jfed._reverse.call import calling
+from jfed._jax import bodies, compatibility, programs
+from jfed._reverse import mending
+from jfed._reverse.call import bound, calling
 from jfed.core import Tree
 
 _results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()
 _around_rounds: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def note_round() -> None:
+def note_round(arguments: Tree) -> None:
     """Notes the transformations under which a round is called now."""
-    _around_rounds.update(compatibility.traces_around())
+    traces = compatibility.traces_around()
+    _around_rounds.update(traces)
+    for trace in traces if traces and _statistics(arguments) else ():
+        compatibility.intercept(trace, _exact_program)
 
 
 def as_trained(results: Tree) -> Tree:
     """Notes the results of training, and returns them."""
-    _results.update({id(x): x for x in jax.tree.leaves(results) if isinstance(x, jax.core.Tracer)})
+    tracers = _tracers(results)
+    _results.update({id(x): x for x in tracers})
+    for x in _tracers(_statistics(results)) if tracers else ():
+        compatibility.intercept(compatibility.trace_of(x), _exact_program)
     return results
 
 
@@ -45,13 +56,33 @@ def exact_after_training[Function: Callable[..., Any]](function: Function) -> Fu
     return cast(Function, _marks.in_place_of(function, exact_fn))
 
 
+def _exact_program(trace: Any, primitive: Primitive, operands: Sequence, parameters: dict) -> list | None:
+    """The results of an operation after training whose programs stop a derivative; None for any other operation."""
+    holder = bodies.of_primitive(primitive, parameters, len(operands))
+    if not isinstance(holder, mending.ENTERED) or primitive.name == bodies.REVERSIBLE:
+        return None
+    is_after_training = trace in _around_rounds or any(id(x) in _results for x in operands)
+    if not (is_after_training and any(map(mending.stops_derivative, holder.bodies))):
+        return None
+    program = jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))()
+    return bound(program) if programs.can_be_called(program) else None
+
+
 def _holds_result(arguments: Tree) -> bool:
     """Not if a later gradient, which is for an optimizer, has made new running statistics beside trained weights."""
-    from jfed.statistics import is_running
-
     if not (_results or _around_rounds):
         return False
-    traces = {compatibility.trace_of(x) for x in jax.tree.leaves(arguments) if id(x) in _results}
-    running = jax.tree.leaves(list(filter(is_running, jax.tree.leaves(arguments, is_leaf=is_running))))
-    of_running = {compatibility.trace_of(x) for x in running if isinstance(x, jax.core.Tracer)}
+    traces = {compatibility.trace_of(x) for x in _tracers(arguments) if id(x) in _results}
+    of_running = set(map(compatibility.trace_of, _tracers(_statistics(arguments))))
     return bool(traces or of_running) and all(trace in traces or trace in _around_rounds for trace in of_running)
+
+
+def _tracers(tree: Tree) -> list[jax.core.Tracer]:
+    """Those of a tree, whichever `vmap` maps them."""
+    return [x for x in map(compatibility.unbatched, jax.tree.leaves(tree)) if isinstance(x, jax.core.Tracer)]
+
+
+def _statistics(tree: Tree) -> list[Tree]:
+    from jfed.statistics import is_running
+
+    return list(filter(is_running, jax.tree.leaves(tree, is_leaf=is_running)))

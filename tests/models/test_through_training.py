@@ -185,6 +185,50 @@ def test_the_derivative_is_true_after_a_loop_or_a_computation_of_ones_own(traine
     )
 
 
+def in_torch():
+    torch = pytest.importorskip("torch")
+    layers = torch.nn.Linear(5, 4), torch.nn.BatchNorm1d(4, momentum=0.5), torch.nn.Linear(4, 3)
+    return models.from_torch(torch.nn.Sequential(*layers).double(), ROWS["x"][:2]), ROWS
+
+
+def in_transformations(loss, params):
+    """The loss within each transformation; `loss` is jitted."""
+    plain, stack = loss.__wrapped__, jax.tree.map(lambda x: x[None], params)
+    return jnp.stack(
+        [
+            loss(params),
+            jax.checkpoint(plain)(params),
+            jax.vmap(plain)(stack)[0],
+            jax.vmap(loss)(stack)[0],
+            jax.lax.map(plain, stack)[0],
+            jax.lax.cond(True, plain, lambda params: 0.0, params),
+        ]
+    )
+
+
+@pytest.mark.parametrize(
+    "name", cases("Linen, BatchNorm", further=[*(name for name in list(MODELS)[1:] if "BatchNorm" in name), "PyTorch"])
+)
+def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
+    model, examples = (MODELS | {"PyTorch": in_torch})[name]()
+    loss = jax.jit(lambda params: sum(jnp.sin(model.apply(params, examples["x"], k)).sum() for k in (None, job.KEY)))
+    first = job.first_of(model)
+    method = algorithms.fedavg(
+        local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH), client_map=clients.lanes(1)
+    )
+    cohort = sampling.full(steps=lambda size: size // job.BATCH)(data.population(examples, job.SIZES), job.KEY, 0)
+
+    def trained(change):
+        changed = cohort._replace(weight=cohort.weight.at[0].mul(1 + change))
+        return method.round(method.init(first), changed, job.KEY)[0].params
+
+    for_optimizers = jax.grad(loss)(first)  # JAX keeps its programs
+    found = jax.jit(jax.jacrev(lambda change: in_transformations(loss, trained(change))))(0.0)
+    right = (loss(trained(1e-6)) - loss(trained(-1e-6))) / 2e-6
+    np.testing.assert_allclose(found, np.full(6, right), rtol=1e-5)
+    jax.tree.map(np.testing.assert_array_equal, jax.grad(loss)(first), for_optimizers)
+
+
 def of_features(model, params, examples):
     return sum(jnp.sin(model.features_and_logits(params, examples["x"], key)[0]).sum() for key in (None, job.KEY))
 

@@ -106,8 +106,15 @@ FAULTS = [
     Fault(
         "reverse: a round in a user's loop is not noted",
         "jfed/_reverse/trained.py",
-        "    _around_rounds.update(compatibility.traces_around())\n",
+        "    _around_rounds.update(traces)\n",
         "",
         "tests/models/test_through_training.py -k ones_own",
+    ),
+    Fault(
+        "reverse: a jitted loss after training stops the derivative at running statistics",
+        "jfed/_reverse/trained.py",
+        "return bound(program) if programs.can_be_called(program) else None",
+        "return None",
+        "tests/models/test_through_training.py -k 'within_a_transformation and Linen'",
     ),
 ]

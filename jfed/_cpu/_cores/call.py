@@ -53,7 +53,7 @@ def entered(round_fn: Callable) -> Callable:
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
-        _reverse.note_round()
+        _reverse.note_round((args, kwargs))
         with _in_round():
             if compatibility.checks_types():
                 return _varying.on_each_device("round", functools.partial(reversible, **kwargs), *args)
@@ -199,7 +199,7 @@ class _JittedRound(Jitted):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not _is_in_round.get():
-            _reverse.note_round()  # also if JAX has kept its trace
+            _reverse.note_round((args, kwargs))  # also if JAX has kept its trace
             cohorts = [x for x in (*args, *kwargs.values()) if isinstance(x, Cohort)]
             with _whole_batches.of(lambda: cohorts[0].size) if cohorts else contextlib.nullcontext():
                 return super().__call__(*args, **kwargs)
