@@ -10,6 +10,7 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
               `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
     trained   applies that to a model's loss after training
+    zeros     keeps the NaN of a dropped client, or of a branch that is not taken, out of a backward pass
     extremes  `pmax` and `pmin` with a derivative
     opening   finds the loops of a program
     reads     finds which results of a program read which inputs

@@ -62,9 +62,9 @@ def _entered(argument: Any) -> Any:
 
 
 def bound(program: ClosedJaxpr, *operands: Any) -> list[jax.Array]:
-    """Calls a program as `call` calls a function."""
+    """Calls a program as `call` calls a function. One with a `Ref` is only mended, and JAX reverses its loops."""
     if not programs.can_be_called(program):
-        return jaxpr_as_fun(program)(*operands)
+        return jaxpr_as_fun(mending.mended(program))(*operands)
     return primitive.bind(*program.consts, *operands, call_jaxpr=programs.with_constants_first(program))
 
 

@@ -12,6 +12,7 @@ from jax.extend.core import ClosedJaxpr, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed._jax import compatibility, operations
+from jfed._reverse import zeros
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -60,7 +61,7 @@ def pulled(function: Callable[..., list], operands: Sequence, varies: Sequence[b
     """The gradients at the operands that vary. Results with a cotangent of None are left out, as 0 * inf is NaN."""
     used = [x is not None for x in cotangents]
     _, pull = jax.vjp(of_some(function, operands, varies, used), *chosen(operands, varies))
-    return list(pull(chosen(cotangents, used)))
+    return zeros.kept(pull, chosen(cotangents, used))
 
 
 def are_given(tangents: Sequence) -> list[bool]:

@@ -18,7 +18,7 @@ import jax
 from jax.extend.core import Primitive
 
 from jfed import _marks
-from jfed._jax import bodies, compatibility, programs
+from jfed._jax import bodies, compatibility
 from jfed._reverse import mending
 from jfed._reverse.call import bound, calling
 from jfed.core import Tree
@@ -64,8 +64,7 @@ def _exact_program(trace: Any, primitive: Primitive, operands: Sequence, paramet
     is_after_training = trace in _around_rounds or any(id(x) in _results for x in operands)
     if not (is_after_training and any(map(mending.stops_derivative, holder.bodies))):
         return None
-    program = jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))()
-    return bound(program) if programs.can_be_called(program) else None
+    return bound(jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))())
 
 
 def _holds_result(arguments: Tree) -> bool:

@@ -113,8 +113,29 @@ FAULTS = [
     Fault(
         "reverse: a jitted loss after training stops the derivative at running statistics",
         "jfed/_reverse/trained.py",
-        "return bound(program) if programs.can_be_called(program) else None",
+        "return bound(jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))())",
         "return None",
         "tests/models/test_through_training.py -k 'within_a_transformation and Linen'",
+    ),
+    Fault(
+        "reverse: the NaN of a dropped client passes a multiplication",
+        "jfed/_reverse/zeros.py",
+        "& jnp.isnan(result), 0, result)",
+        "& False, 0, result)",
+        "tests/run/test_dropped_derivatives.py -k guarded",
+    ),
+    Fault(
+        "reverse: the NaN of a dropped client passes a matrix product",
+        "jfed/_reverse/zeros.py",
+        "x if yes else _finite(x)",
+        "x",
+        "tests/run/test_dropped_derivatives.py -k 'dropped_client and one_lane'",
+    ),
+    Fault(
+        "reverse: a round with a Ref is not mended",
+        "jfed/_reverse/call.py",
+        "jaxpr_as_fun(mending.mended(program))(*operands)",
+        "jaxpr_as_fun(program)(*operands)",
+        "tests/run/test_dropped_derivatives.py -k a_ref",
     ),
 ]
