@@ -120,6 +120,13 @@ def unbatched(x: Any) -> Any:
     return x
 
 
+def has_tangent(x: Any) -> bool:
+    """Whether a derivative follows an array as it is computed, with no program such as that of a `jit` between."""
+    from jax._src.interpreters import ad
+
+    return isinstance(unbatched(x), ad.JVPTracer | ad.LinearizeTracer)
+
+
 def intercept(trace: Any, rule: Callable[[Any, Any, Sequence, dict], Any]) -> None:
     """Lets `rule(trace, primitive, operands, parameters)` compute the operations that one trace records from now on.
 

@@ -6,8 +6,9 @@ apart, as `jit`, `vmap`, `scan` and `tree.map` do. jfed's own code therefore pas
 with that array among the `rest` of each node, and between devices by `delivered`.
 
 The derivative of a node that has lost its memory is refused. `decode` sees it arrive in the node's scale. A node
-without any float has no such way, so its codes refuse it themselves: if the function that made them was traced to its
-end and never read the memory, or if a differentiated program is compiled that uses them.
+without any float gets an empty one for that, if it is made directly under a derivative. One that is made in a program
+cannot know of a later derivative, so its codes refuse it themselves: if the function that made them was traced to its
+end and left the memory unread, or if a differentiated program is compiled that uses them.
 """
 
 import dataclasses
@@ -25,6 +26,7 @@ from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
 
 _UNROUNDED = "unrounded array"  # the entry in the `rest` of an opened node
+_EMPTY = "empty float"  # the entry in the `rest` of a node that has no other float, by which a derivative arrives
 _MEMORY = "opened rest"
 
 
@@ -85,13 +87,22 @@ def closed(message: Tree) -> Tree:
         sent, reading = _as_sent(node), _Reading()
         if _validate.is_concrete(node.rest):
             return sent
-        if not _has_floats(sent):
+        if not _has_floats(sent) and compatibility.has_tangent(node.rest[_UNROUNDED]):
+            sent = _with_rest(sent, sent.rest | {_EMPTY: jnp.broadcast_to(jnp.sum(node.rest[_UNROUNDED]), (0,))})
+        elif not _has_floats(sent):
             sent = _with_rest(sent, _refusing_codes(sent.rest, node.rest[_UNROUNDED], node.decoder.name, reading))
         reading.is_due = True
         vars(sent)[_MEMORY] = _Memory(node.rest, jax.tree.leaves(sent.rest), reading)
         return sent
 
     return _changed(message, _is_open, close)
+
+
+def unread(message: Tree) -> Tree:
+    """The message that a link has decoded for its own state, and returns as if nothing had read its memories."""
+    for node in filter(_remembers, nodes(message)):
+        vars(node)[_MEMORY].reading.is_due = True
+    return message
 
 
 def mapped(function: Callable, message: Tree, **options: Any) -> Tree:
@@ -116,7 +127,7 @@ def refusing_if_lost(message: Tree, updates: Tree) -> Tree:
 def restored(node: Encoded, restore: Callable[[Encoded], Tree]) -> Tree:
     """What `restore` decodes of a node that is opened or has no memory, with the derivative of the node."""
     if not _is_open(node):
-        return restore(_tangents.refused(node, _lost(node.decoder.name)) if rounds(node) else node)
+        return restore(_as_sent(_tangents.refused(node, _lost(node.decoder.name))) if rounds(node) else node)
     sent, unrounded, decoder = _as_sent(node), node.rest[_UNROUNDED], node.decoder
     if not callable(function := node.rounds):
         return _tangents.straight_through(restore(sent), unrounded)
@@ -159,7 +170,7 @@ def _is_open(node: Encoded) -> bool:
 
 
 def _as_sent(node: Encoded) -> Encoded:
-    return _with_rest(node, {name: x for name, x in node.rest.items() if name != _UNROUNDED})
+    return _with_rest(node, {name: x for name, x in node.rest.items() if name not in (_UNROUNDED, _EMPTY)})
 
 
 def _with_rest(node: Encoded, rest: dict) -> Encoded:

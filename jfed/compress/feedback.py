@@ -13,6 +13,7 @@ from jfed import _origins, _validate, tree
 from jfed._distributed import _explicit
 from jfed._training import _chains, _optimizer
 from jfed._training._influence import OwnNoise
+from jfed.compress import _rounding
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
 
@@ -72,7 +73,8 @@ def error_feedback(
         )
         message, inner = compressor.update(_to_send(whole, updates), state.compressor, params, **extra_args)
         _check("error_feedback", message, inner, refuse)
-        return message, FeedbackState(_left(whole, decode(message), state.residual), inner)
+        residual = _left(whole, decode(message), state.residual)
+        return _rounding.unread(message), FeedbackState(residual, inner)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
@@ -113,7 +115,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
         _check("ef21", message, inner, refuse)
         known = jax.tree.map(lambda k, m: (k + m).astype(k.dtype), state.known, decode(message))
         # Running statistics are sent uncompressed, and the server does not add them up.
-        return message, EF21State(tree.without_running(known), inner)
+        return _rounding.unread(message), EF21State(tree.without_running(known), inner)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
@@ -181,7 +183,7 @@ def momentum_correction(
         _check("momentum_correction", message, inner, refuse)
         sent = decode(message)
         u = jax.tree.map(lambda u, s, old: jnp.where(jnp.isfinite(u), jnp.where(s != 0, 0, u), old), u, sent, state[0])
-        return message, MomentumState(u, _left(v, sent, state.residual), inner)
+        return _rounding.unread(message), MomentumState(u, _left(v, sent, state.residual), inner)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 

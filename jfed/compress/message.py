@@ -73,8 +73,7 @@ def decode(message: Tree) -> Tree:
 
     Derivatives pass straight through rounding, if a message is decoded in the function that has made it. If it has
     passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused. Messages of bfloat16 and of
-    `natural` hold no float by which jfed could always notice that. Their derivative may be 0 without an error after
-    `vmap` or `tree.map`, or if a `jit` returns them with error feedback.
+    `natural` hold no float, so jfed may miss that within a `jit` which itself decodes the message before it passes.
 
     >>> from jfed import compress
     >>> halves = compress.top_k(0.5)

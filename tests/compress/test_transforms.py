@@ -80,6 +80,33 @@ def test_a_message_that_has_passed_a_transform_has_its_derivative_or_is_refused(
     assert not gradient(lambda x: across(jax.lax.stop_gradient(x))).any()
 
 
+BOUNDARIES = {
+    "jit": lambda send, x: jax.jit(send)(x),
+    "jit of decode": lambda send, x: jax.jit(lambda message: message)(send(x)),
+    "vmap": lambda send, x: jax.tree.map(lambda rows: rows[0], jax.vmap(send)(x[None])),
+    "scan": lambda send, x: jax.tree.map(lambda rows: rows[0], jax.lax.map(send, x[None])),
+    "tree.map": lambda send, x: jax.tree.map(jnp.copy, send(x)),
+}
+WITHOUT_FLOATS = {
+    "bfloat16": lambda: compress.low_precision("bfloat16"),
+    "natural": compress.natural,
+    "feedback": lambda: compress.error_feedback(compress.low_precision("bfloat16")),
+    "ef21": lambda: compress.ef21(compress.low_precision("bfloat16")),
+    "after top_k": lambda: optax.chain(compress.top_k(0.5), compress.natural()),
+}
+
+
+@pytest.mark.parametrize("name", cases("feedback", further=[name for name in WITHOUT_FLOATS if name != "feedback"]))
+@pytest.mark.parametrize("boundary", BOUNDARIES)
+def test_codes_without_a_float_never_lose_their_derivative_in_silence(name, boundary):
+    def total(x):
+        return jnp.sum(compress.decode(BOUNDARIES[boundary](functools.partial(sent, WITHOUT_FLOATS[name]()), x)))
+
+    for derivative in (jax.grad(total), jax.grad(jax.jit(total)), lambda x: jax.jvp(total, (x,), (x,))[1]):
+        with pytest.raises(ValueError, match="cannot be differentiated"):
+            jax.eval_shape(derivative, X)
+
+
 def test_a_message_of_a_constant_is_decoded_within_a_derivative():
     message = sent(compress.low_precision("bfloat16"), X)
     gradient = jax.jit(jax.grad(lambda x: jnp.sum(x * compress.decode(message))))(X)

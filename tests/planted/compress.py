@@ -116,6 +116,20 @@ FAULTS = [
         "tests/compress/test_transforms.py -k passed_a_transform",
     ),
     Fault(
+        "straight through: no derivative arrives in codes without a float",
+        "jfed/compress/_rounding.py",
+        "jnp.broadcast_to(jnp.sum(node.rest[_UNROUNDED]), (0,))",
+        "jnp.zeros(0)",
+        "tests/compress/test_transforms.py -k 'in_silence and feedback'",
+    ),
+    Fault(
+        "straight through: error feedback counts as the reader of its message",
+        "jfed/compress/_rounding.py",
+        "vars(node)[_MEMORY].reading.is_due = True",
+        "pass",
+        "tests/compress/test_transforms.py -k 'in_silence and feedback'",
+    ),
+    Fault(
         "scheduled sparsity: float32 adds an entry",
         "jfed/compress/_scheduled.py",
         "<= _ROUNDING * count, nearest",
