@@ -167,6 +167,48 @@ def test_the_program_proves_examples_apart_only_if_they_are(name):
             assert _rows.are_apart(program, range(1)) == (name in SEPARATE_STEPS)
 
 
+SUMS_OR_PAIRS = [name for name in TOGETHER if name.startswith(("normalised", "contrastive", "variance", "mean "))]
+HUGE = jax.ShapeDtypeStruct((3, 10**8), jnp.float32)
+
+
+@pytest.mark.parametrize("name", SUMS_OR_PAIRS)
+def test_an_influence_by_sums_or_pairs_is_found_in_a_model_of_any_size(name):
+    function, batch = TOGETHER[name]
+    assert influence_each_other(function, HUGE, batch)
+
+
+def test_an_influence_is_found_behind_a_large_frozen_model():
+    def with_frozen(frozen):
+        found.extend(influence_each_other(lambda w, x, f=f: f(frozen, x * w), 1.0, X) for f in (normalised, dot))
+
+    found, dot = [], lambda w, x: jnp.mean(x @ w)
+    jax.eval_shape(with_frozen, HUGE)
+    assert found == [True, False]
+
+
+def total_again(w, batch):
+    count = jnp.sum(batch["mask"])
+    return jnp.sum(nll(w, batch) * batch["mask"]) / count * count, count
+
+
+ONLY_SEEM_TO_MEET = {
+    "diagonal": (lambda w, x: jnp.diag(x @ w @ (x @ w).T).mean(), X),
+    "trace": (lambda w, x: jnp.trace(x @ w @ (x @ w).T), X),
+    "shift by the largest": (lambda w, x: jax.nn.log_softmax(x @ w - jnp.max(x @ w))[:, 0], X),
+    "a term with the weight 0": (lambda w, x: jnp.sum(x @ w, 1) + 0.0 * jnp.var(x @ w), X),
+    "a mean times its count": (total_again, TOKENS),
+    "a guard": (lambda w, x: jnp.where(jnp.isfinite(jnp.sum(x)), x @ w, 0), X),
+    "a gradient": (jax.grad(lambda w, x: jnp.mean(jnp.tanh(x @ w) ** 2)), X),
+    "reversed twice": (lambda w, x: x[::-1][::-1] @ w, X),
+}
+
+
+@pytest.mark.parametrize("name", [name for name in APART | ONLY_SEEM_TO_MEET if name != "no finite number"])
+def test_independent_examples_are_not_accused_in_a_large_model(name):
+    function, batch, *key = (APART | ONLY_SEEM_TO_MEET)[name]
+    assert not influence_each_other(function, HUGE, batch, *key)
+
+
 def test_what_the_program_proves_is_not_probed(monkeypatch):
     monkeypatch.setattr(_probe, "_answer", lambda *_: pytest.fail("it has compiled a probe"))
     assert not influence_each_other(lambda w, batch: nll(w, batch).sum(1) * 1.25, W, TOKENS)

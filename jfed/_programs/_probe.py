@@ -2,7 +2,8 @@
 
 Examples influence each other in normalisation by the batch, contrastive losses, means over all tokens and rankings
 within a batch. Mostly the traced program proves that they do not; see `_rows`. Otherwise a probe runs the function on
-made-up numbers: does the result of an example change with the others?
+made-up numbers: does the result of an example change with the others? A model that is too large for that is only
+read; see `_mixing`.
 
 Notation: B examples in the batch.
 """
@@ -19,7 +20,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jfed import _machine, _marks, messages
 from jfed._jax import bodies, compatibility, unread
 from jfed._jax.equality.content import content
-from jfed._programs import _executables, _fixed, _rows
+from jfed._programs import _executables, _fixed, _mixing, _rows
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
@@ -42,9 +43,9 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
     be a sum or mean over examples, plus terms that do not depend on the batch. `batch` has leaves [B, ...], and `rest`
     may hold a key. Only shapes and dtypes are used, so arguments may be tracers or `jax.ShapeDtypeStruct`s.
 
-    The result is True only if numbers showed an influence. It is False too if the function returns none that are
-    finite, has side effects, has more than 10^8 parameters, or closes over more than 10^7; and with a warning if it
-    fails on made-up numbers.
+    The result is True only if numbers showed an influence; or the program did, if the function has more than 10^8
+    parameters or closes over more than 10^7. It is False too if the function returns no finite numbers or has side
+    effects; and with a warning if it fails on made-up numbers.
 
     >>> influence_each_other(lambda w, x: x * w, 1.0, jnp.ones(4))
     False
@@ -60,16 +61,18 @@ def influence_each_other(function: Callable[..., Tree], params: Tree, batch: Tre
 
 def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tuple) -> bool:
     sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
-    if len(sizes) != 1 or sizes <= {(), (0,), (1,)} or sum(x.size for x in jax.tree.leaves(params)) > _LARGE:
+    if len(sizes) != 1 or sizes <= {(), (0,), (1,)}:
         return False
     first = len(jax.tree.leaves(params))
     which, x64 = range(first, first + len(jax.tree.leaves(batch))), jax.config.jax_enable_x64
-    if _is_proved_apart(function, (params, batch, *rest), which):
-        return False
+    is_large = sum(x.size for x in jax.tree.leaves(params)) > _LARGE
+    read = _by_program(function, (params, batch, *rest), which, is_large)
+    if read is not None or is_large:
+        return bool(read)
     program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
     try:
-        if program is not None and sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN:
-            return False
+        if program is not None and _is_frozen_large(program):
+            return _mixing.are_mixed(program, which)
         question = hash((content(program), which, x64))
         if question not in _known:
             _known[question] = _answer(program, which, x64)
@@ -85,14 +88,21 @@ def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: t
     return _known[question]
 
 
-def _is_proved_apart(function: Callable[..., Tree], shapes: tuple, which: range) -> bool:
-    """Reads the program for the whole batch, which the caller has traced too."""
+def _is_frozen_large(program: ClosedJaxpr) -> bool:
+    return sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN
+
+
+def _by_program(function: Callable[..., Tree], shapes: tuple, which: range, is_large: bool) -> bool | None:
+    """Reads the program for the whole batch, which the caller has traced too; None leaves the answer to numbers."""
     try:
-        return _rows.are_apart(jax.make_jaxpr(lambda *args: _fixed.traced_once(function)(*args))(*shapes), which)
+        program = jax.make_jaxpr(lambda *args: _fixed.traced_once(function)(*args))(*shapes)
+        if is_large or _is_frozen_large(program):
+            return _mixing.are_mixed(program, which)
+        return False if _rows.are_apart(program, which) else None
     except messages.ResultInDoubt:  # which may be raised only once
         raise
     except Exception:  # the probe decides
-        return False
+        return None
 
 
 def _answer(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:

@@ -23,7 +23,7 @@ class Rows(NamedTuple):
     run: int = 1
 
 
-class _Unknown(Exception):
+class Unknown(Exception):
     """An operation may mix examples."""
 
 
@@ -38,15 +38,15 @@ def are_apart(program: ClosedJaxpr, batch: range) -> bool:
     size = program.in_avals[batch[0]].shape[0]
     try:
         given = [Rows(0) if i in batch else None for i in range(len(program.in_avals))]
-        results = passes.propagate(program, given, _Examples(size))
-    except _Unknown:
+        results = passes.propagate(program, given, Examples(size))
+    except Unknown:
         return False
     pairs = zip(results, program.out_avals, strict=True)
     return all(rows is None or (rows == Rows(0) and x.shape[0] == size) for rows, x in pairs)
 
 
-class _Examples(passes.Analysis[Rows | None]):
-    """Follows the axis of the examples, or raises `_Unknown`."""
+class Examples(passes.Analysis[Rows | None]):
+    """Follows the axis of the examples, or raises `Unknown`."""
 
     # The axes of jfed's products are read sooner than their plain forms, and a device has only a part of the batch.
     keep = (bodies.PlainForm, bodies.ShardMap)
@@ -81,7 +81,7 @@ class _Examples(passes.Analysis[Rows | None]):
         if labels is None and (plain := operations.plain_form(eqn)) is not None:
             return passes.propagate(plain, operands, self)
         if labels is None or operations.kind(eqn) & Kind.COLLECTIVE:
-            raise _Unknown
+            raise Unknown
         given = [(rows, own[rows.axis]) for rows, own in zip(operands, labels, strict=False) if rows is not None]
         return [_common([_along(label, own, rows) for rows, label in given]) for own in labels[len(operands) :]]
 
@@ -93,7 +93,7 @@ class _Examples(passes.Analysis[Rows | None]):
             run, rest = divmod(stride, math.prod(new[axis + 1 :]) or 1)
             if run and not rest and length % (run * self._size) == 0:
                 return Rows(axis, run)
-        raise _Unknown
+        raise Unknown
 
 
 def _along(label: Hashable, of_result: list[Hashable], rows: Rows) -> Rows:
@@ -104,7 +104,7 @@ def _along(label: Hashable, of_result: list[Hashable], rows: Rows) -> Rows:
 
 def _require(condition: Any) -> None:
     if not condition:
-        raise _Unknown
+        raise Unknown
 
 
 def _common(operands: Sequence[Rows | None]) -> Rows | None:

@@ -123,6 +123,13 @@ FAULTS = [
         "tests/test_influence.py -k proves",
     ),
     Fault(
+        "rows: in a large model, a sum over the batch may return to the rows",
+        "jfed/_programs/_mixing.py",
+        "_Met.SUM if is_linear and not any(isinstance(x, Rows) for x in operands) else _Met.MIXED",
+        "_Met.SUM",
+        "tests/test_influence.py -k any_size",
+    ),
+    Fault(
         "once: a shared trace hides the labels from their check",
         "jfed/_programs/_fixed.py",
         "None if batch is None else args[batch]",
