@@ -254,7 +254,7 @@ class _Known(NamedTuple):
     """The memory of `oort`."""
 
     utility: jax.Array  # [N]; NaN for clients that never took part
-    last: jax.Array  # [N] int32, the round in which it was measured
+    last: jax.Array  # [N] int32, the round in which it was measured; negative if that was its first
     round: jax.Array  # [] int32
 
 
@@ -262,17 +262,15 @@ class _Known(NamedTuple):
 def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) -> Selection:
     """Takes clients with useful data and high speed, and a share of clients that have not taken part yet.
 
-    The utility of a client is its number of examples times its loss when it was last chosen. Clients whose utility is
-    at least 95 % of the k-th highest are drawn in proportion to it. The share of unexplored clients falls from .9 to
-    .2; they are drawn by size and speed.
+    The rule and its constants are those of the authors' code (SymbioticLab/Oort). The utility of a client is its
+    number of examples times its loss when it was last chosen, and before that its number of examples. Its score is that
+    utility, clipped and scaled by the utilities of all clients offered, plus a bonus that grows while it waits. Clients
+    with at least 70 % of the score of the first one that would be left out are drawn in proportion to it. The share of
+    unexplored clients falls from .9 to .2; they are drawn by size and speed. The first round is drawn uniformly, and so
+    are the places for which unexplored clients are missing.
 
-    The paper takes the root mean square of the examples' losses, and adapts `speed` while it trains; here the loss is
-    the mean, and `speed` is fixed.
-
-    The authors' code spreads its choice over more clients. It divides utilities by the largest utility before clipping,
-    counts the size of an unexplored client as its utility there, and cuts off at a share of the (k + 1)-th highest, by
-    default 70 %. It draws uniformly in the first round, and in place of unexplored clients that are missing. It rounds
-    the number of unexplored clients up, and does not interpolate quantiles.
+    The paper takes the root mean square of the examples' losses, which `losses` may return. It also adapts `speed`
+    while it trains; here `speed` is fixed.
 
     Args:
       count: the number of clients to select, k; sample a few times as many.
@@ -295,31 +293,46 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
 
     def choose(known: _Known, offer: Offer) -> tuple[jax.Array, Any]:
         ids, t = jnp.minimum(offer.cohort.ids, num_clients - 1), known.round + 1
-        utility, last = known.utility[ids], jnp.maximum(known.last[ids], 1)
-        tried = offer.there & jnp.isfinite(utility)
-        seen = jnp.where(tried, utility, jnp.nan)
-        low, high = jnp.nanmin(seen), jnp.nanquantile(seen, 0.95)  # noisy clients must not win by their loss alone
-        score = (jnp.clip(utility, low, high) - low) / jnp.maximum(high - low, 1e-9)
-        score += jnp.sqrt(0.1 * jnp.log(t.astype(float)) / last)
-        usual = jnp.nanquantile(jnp.where(offer.there, offer.seconds, jnp.nan), speed)
+        tried = offer.there & jnp.isfinite(known.utility[ids])
+        utility = jnp.where(tried, known.utility[ids], offer.cohort.size)
+        usual = _quantile(offer.seconds, offer.there, speed)
         slowness = jnp.where(offer.seconds > usual, (usual / offer.seconds) ** 2, 1.0)
-        score = jnp.where(tried, score * slowness, 0.0)
+        earlier = known.round.astype(float)
+        bonus = jnp.sqrt(0.1 * jnp.log(jnp.maximum(earlier, 1)) / jnp.maximum(jnp.abs(known.last[ids]), 1))
+        score = jnp.where(tried, (_scaled(utility, offer.there & (utility > 0)) + bonus) * slowness, 0.0)
 
-        keys = jax.random.split(jax.random.fold_in(offer.key, _keys.CLOCK))
-        new = jnp.round(jnp.maximum(0.9 * 0.98 ** t.astype(float), 0.2) * count)
-        new = jnp.maximum(new, count - jnp.sum(tried))
+        keys = jax.random.split(jax.random.fold_in(offer.key, _keys.CLOCK), 3)
+        explores = jnp.any((known.last == 0) | (known.last == -known.round))  # until a round has found nobody new
+        share = jnp.where(explores, jnp.maximum(0.9 * 0.95**earlier, 0.2), 0.0)
+        old = jnp.minimum(jnp.floor((1 - share) * count + 1e-4).astype(jnp.int32), jnp.sum(tried))
+        first_left_out = jnp.sort(score, descending=True).at[old].get(mode="fill", fill_value=0)
+        chosen = _drawn(keys[1], score, tried & (score >= 0.7 * first_left_out), old)
         size = offer.cohort.size * slowness
-        unknown = _drawn(keys[0], size, _highest(size, offer.there & ~tried, 5 * new), new)
-        old = count - jnp.sum(unknown)
-        chosen = unknown | _drawn(keys[1], score, tried & (score >= 0.95 * jnp.sort(score)[-old]), old)
+        new = jnp.where(t > 1, count - old, 0)
+        chosen |= _drawn(keys[0], size, _highest(size, offer.there & ~tried, 5 * new), new)
+        chosen |= _highest(jax.random.uniform(keys[2], score.shape), offer.there & ~chosen, count - jnp.sum(chosen))
 
         measured = offer.cohort._replace(size=jnp.where(chosen, offer.cohort.size, 0))
         worth = offer.cohort.size * losses(offer.params, measured, offer.key)
         where = jnp.where(chosen, offer.cohort.ids, num_clients)
-        after = _Known(known.utility.at[where].set(worth, mode="drop"), known.last.at[where].set(t, mode="drop"), t)
-        return chosen, after
+        last = known.last.at[where].set(jnp.where(known.last[ids] == 0, -t, t), mode="drop")
+        return chosen, _Known(known.utility.at[where].set(worth, mode="drop"), last, t)
 
     return Selection(init, choose)
+
+
+def _quantile(values: jax.Array, among: jax.Array, share: float) -> jax.Array:
+    """The value of some clients [C] that has this share of them below it, rounded down to whole clients."""
+    count = jnp.sum(among)
+    below = jnp.minimum(jnp.floor(share * count + 1e-4).astype(jnp.int32), count - 1)
+    return jnp.sort(jnp.where(among, values, jnp.inf))[below]
+
+
+def _scaled(utility: jax.Array, among: jax.Array) -> jax.Array:
+    """Utilities [C] as shares of their range among some clients; clipped, so that noisy ones do not win by loss."""
+    low, high = 0.999 * _quantile(utility, among, 0.0), _quantile(utility, among, 1.0)
+    clipped = jnp.minimum(utility, _quantile(utility, among, 0.98))
+    return jnp.where(jnp.any(among), jnp.maximum(clipped - low, 0) / jnp.maximum(high - low, 1e-4), 0.0)
 
 
 def _drawn(key: jax.Array, worth: jax.Array, among: jax.Array, count: Any) -> jax.Array:

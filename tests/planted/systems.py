@@ -59,4 +59,11 @@ FAULTS = [
         "returns &",
         "tests/systems/test_invitations.py -k holds_its_place",
     ),
+    Fault(
+        "oort: only the very best clients are drawn",
+        "jfed/systems/selection.py",
+        "0.7 * first_left_out",
+        "0.95 * first_left_out",
+        "tests/authors/test_settings.py -k oort",
+    ),
 ]

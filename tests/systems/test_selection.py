@@ -115,7 +115,7 @@ FIVE = systems.oort(5, two_kinds, num_clients=12)
 
 
 def test_oort_takes_none_of_low_utility_while_others_have_more():
-    rounds = chosen(FIVE, 0.0, rounds=23)[3:]  # three rounds try all clients
+    rounds = chosen(FIVE, 0.0, rounds=23)[4:]  # three rounds try all clients, and a fourth finds nobody new
     assert {len(ids) for ids in rounds} == {5} and set().union(*rounds) == set(range(6))
 
 
@@ -123,7 +123,7 @@ def test_oort_draws_unknown_clients_by_size_and_speed_and_a_fifth_of_them_in_the
     oort = systems.oort(1, two_kinds, num_clients=12)
     worth = np.where(np.arange(12) == 3, problem.SIZES / 4, problem.SIZES)  # the largest takes twice as long
     worth = np.where(worth >= np.sort(worth)[-5], worth, 0)
-    counts = often(oort, oort.init(), np.where(np.arange(12) == 3, 2.0, 1.0))
+    counts = often(oort, oort.init()._replace(round=jnp.int32(1)), np.where(np.arange(12) == 3, 2.0, 1.0))
     assert np.all((counts > 0) == (worth > 0))
     assert stats.chisquare(counts[worth > 0], 4000 * worth[worth > 0] / worth.sum()).pvalue > 1e-3
     late = oort.init()._replace(utility=np.where(np.arange(12) < 8, 1.0, np.nan), round=jnp.int32(500))

@@ -236,6 +236,7 @@ REVISIONS = (
         is_shared=True,
     ),
     Revision("algorithms.fedbn", 2, "keeps scale and bias of every BatchNorm at the clients", _has_unnamed_norms),
+    Revision("systems.oort", 2, "scales, cuts off and explores as its authors' code does"),
     Revision(_OF_ALL, 30, "scales images of bytes to [0, 1] for its small models", _gets_bytes, True),
 )
 

@@ -245,8 +245,7 @@ SYSTEMS = [
         devices.tifl(trend=1.01, credits=[2, 60, 2, 60, 60]),
         differs="ranks only the tiers that have credits left",
     ),
-    Random("systems.oort", OORT, "10 of 100, without the differences below", devices.oort(), devices.oort(speed=0.35)),
-    Random("systems.oort", OORT, "10 of 100", devices.oort(), differs="by the largest utility before clipping"),
+    Random("systems.oort", OORT, "10 of 100", devices.oort(), devices.oort(speed=0.35)),
     Random(
         "systems.inviting", FEDSCALE, "4 of 10, of which 7 are available", devices.inviting(), devices.inviting(apart=2)
     ),
