@@ -53,6 +53,7 @@ class Source(NamedTuple):
 
     keeps_axes = False  # whether the unpacked form of the message is asked for, on a mesh
     rounds_in_sum = False  # whether a secure sum follows, which rounds the numbers of all senders to one grid
+    repeats = False  # whether no key was given, so that equal inputs get equal numbers
 
 
 class _KeepingAxes(Source):
@@ -61,6 +62,11 @@ class _KeepingAxes(Source):
 
 class _RoundedInSum(Source):
     rounds_in_sum = True
+
+
+@functools.cache
+def _repeating(source: type[Source]) -> type[Source]:
+    return type(source.__name__, (source,), {"repeats": True})
 
 
 def _as_one(node: Any) -> bool:
@@ -230,8 +236,8 @@ def operator(
         return message
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
-        is_shared = round is not None
-        if draws and key is None:
+        is_shared, repeats = round is not None, draws and key is None
+        if repeats:
             key = seeds.of_inputs(name, (updates, params))
         elif shares and not is_shared and key is not None:  # both, since a loop may repeat either
             round = (seeds.checksum((updates, params)) ^ _noise.words(_chains.own_key(key))).sum(dtype=jnp.uint32)
@@ -246,6 +252,7 @@ def operator(
             round = seeds.own_round(round, generator)
         source = _KeepingAxes if extra_args.get("keeps_axes") else Source
         source = _RoundedInSum if extra_args.get("rounds_in_sum") else source
+        source = _repeating(source) if repeats else source
         updates = _rounding.opened(updates)
         message = compressed(_rounding.as_sent(updates), key, round, source)
         if shares and not is_shared:

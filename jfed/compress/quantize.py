@@ -20,7 +20,7 @@ import numpy as np
 import optax
 
 from jfed import _origins, _tangents, _validate
-from jfed.compress import _groups, _sharded
+from jfed.compress import _groups, _never_empty, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per
 from jfed.compress.message import Decoder, Encoded, Source, operator
@@ -143,7 +143,7 @@ def qsgd(levels: int, *, norm: Literal["l2", "max"] = "l2", per: Per = None) -> 
     def omega(d):
         return min(d / levels**2, math.sqrt(d) / levels) if norm == "l2" else d / (4 * levels**2)
 
-    return _signed_levels("qsgd", levels, statistics, per, omega)
+    return _signed_levels("qsgd", levels, statistics, per, omega, may_be_empty=norm == "l2")
 
 
 @_origins.recorded
@@ -278,7 +278,7 @@ def _bin_mean(payload, rest, shape, dtype, per, bits):
     return _groups.decode(rest, value, shape, dtype, per, bits)
 
 
-def _signed_levels(name, levels, statistics, per, omega):
+def _signed_levels(name, levels, statistics, per, omega, may_be_empty=False):
     width = math.ceil(math.log2(2 * levels + 1))
 
     def code(y, s, noise):
@@ -287,7 +287,8 @@ def _signed_levels(name, levels, statistics, per, omega):
         return jnp.clip(level + levels, 0, 2 * levels).astype(jnp.uint8)
 
     def encode(x: jax.Array, source: Source) -> Encoded:
-        coded = _groups.encode(x, per, width, statistics, code, source.noise, keeps_axes=source.keeps_axes)
+        noise = _never_empty.noise(source.noise, x, per, levels) if may_be_empty and source.repeats else source.noise
+        coded = _groups.encode(x, per, width, statistics, code, noise, keeps_axes=source.keeps_axes)
         settings = (x.shape, jnp.dtype(x.dtype).name, per, width, levels)
         error = omega(_groups.size(x, per))
         decoder = Decoder(name, _signed, settings, error < 1, False, _groups.packed(x, per, width, levels))

@@ -85,6 +85,29 @@ def test_an_nnx_optimizer_reaches_all_coordinates_with_a_constant_gradient(link)
     np.testing.assert_allclose(model.kernel[...], -20, rtol=0.5)  # four standard deviations
 
 
+@pytest.mark.parametrize("per", cases(None, further=[2, 3]))
+def test_qsgd_without_a_key_never_stops_full_batch_descent(per):
+    optimizer = sgd_after(compress.qsgd(1, per=per))
+
+    def step(_, w):
+        return w + optimizer.update(w - 1, optimizer.init(w), w)[0]
+
+    ends = jax.jit(jax.vmap(lambda w: jax.lax.fori_loop(0, 300, step, w)))(X[:, :4])
+    np.testing.assert_allclose(ends, 1, atol=1e-3)
+
+
+@pytest.mark.parametrize("per", cases(None, further=[3, 4]))
+def test_qsgd_without_a_key_sends_each_number_with_the_probability_of_the_paper(per):
+    x, draws = np.float32([3, -1, 0, 2, -2, 0.5, -4, 1]), 20000
+    norms = np.concatenate([np.full(len(g), np.linalg.norm(g)) for g in np.split(x, range(per or 8, 8, per or 8))])
+    link = compress.qsgd(1, per=per)
+    sent = jax.jit(jax.vmap(lambda w: compress.decode(link.update(x, link.init(x), w)[0])))(jnp.arange(1.0 * draws))
+    sent = np.asarray(sent)
+    np.testing.assert_allclose(sent, np.sign(x) * norms * (sent != 0), rtol=1e-6)
+    np.testing.assert_allclose(np.mean(sent != 0, 0), np.abs(x) / norms, atol=4 * 0.5 / draws**0.5)
+    assert np.all(np.any(sent != 0, 1))
+
+
 def test_seeded_gives_each_step_and_sender_its_own_key_and_yields_to_the_loop():
     def shows(updates, state, params=None, *, key, round):
         return (jax.random.key_data(key), round), state
@@ -116,3 +139,15 @@ def test_power_sgd_takes_a_matrix_that_is_split_by_columns():
         net = nnx.Linear(8, 8, kernel_init=by_columns, rngs=nnx.Rngs(0))
         state = nnx.Optimizer(net, optimizer, wrt=nnx.Param).opt_state
     assert (8, 1) in [x.shape for x in jax.tree.leaves(state)]
+
+
+@pytest.mark.parametrize("kind", cases(further=["explicit", "automatic"]))
+def test_qsgd_without_a_key_is_the_same_on_a_mesh_and_gathers_nothing(kind):
+    optimizer, devices = sgd_after(compress.qsgd(1)), mesh_axes.mesh_of(kind, model=2)
+    update = jax.jit(lambda x: optimizer.update(x, optimizer.init(x), x)[0])
+    expected = update(X)
+    with jax.set_mesh(devices):
+        x = mesh_axes.put(X, devices, None, "model")
+        compiled = update.lower(x).compile()
+        mesh_axes.assert_close(compiled(x), expected)
+    assert not mesh_axes.moves(compiled)

@@ -130,6 +130,20 @@ FAULTS = [
         "tests/compress/test_transforms.py -k 'in_silence and feedback'",
     ),
     Fault(
+        "own loop: qsgd without a key may send zeros for ever",
+        "jfed/compress/quantize.py",
+        "if may_be_empty and source.repeats else",
+        "if False else",
+        "tests/compress/test_own_loop.py -k never_stops",
+    ),
+    Fault(
+        "own loop: the number that qsgd must send biases the others",
+        "jfed/compress/_never_empty.py",
+        "own * (1 - picked) < chances - picked",
+        "own < chances",
+        "tests/compress/test_own_loop.py -k of_the_paper",
+    ),
+    Fault(
         "scheduled sparsity: float32 adds an entry",
         "jfed/compress/_scheduled.py",
         "<= _ROUNDING * count, nearest",
