@@ -20,7 +20,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jfed import _machine, _marks, messages
 from jfed._jax import bodies, compatibility, unread
 from jfed._jax.equality.content import content
-from jfed._programs import _executables, _fixed, _mixing, _rows
+from jfed._programs import _executables, _fixed, _rows
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
@@ -72,7 +72,7 @@ def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: t
     program = _traced(function, params, batch, rest)  # in each call, since a variable that it reads may have changed
     try:
         if program is not None and _is_frozen_large(program):
-            return _mixing.are_mixed(program, which)
+            return _are_mixed(program, which)
         question = hash((content(program), which, x64))
         if question not in _known:
             _known[question] = _answer(program, which, x64)
@@ -88,6 +88,12 @@ def _influence(function: Callable[..., Tree], params: Tree, batch: Tree, rest: t
     return _known[question]
 
 
+def _are_mixed(program: ClosedJaxpr, which: range) -> bool:
+    from jfed._programs import _mixing  # which only large models need
+
+    return _mixing.are_mixed(program, which)
+
+
 def _is_frozen_large(program: ClosedJaxpr) -> bool:
     return sum(getattr(x, "size", 1) for x in program.consts) > _FROZEN
 
@@ -97,7 +103,7 @@ def _by_program(function: Callable[..., Tree], shapes: tuple, which: range, is_l
     try:
         program = jax.make_jaxpr(lambda *args: _fixed.traced_once(function)(*args))(*shapes)
         if is_large or _is_frozen_large(program):
-            return _mixing.are_mixed(program, which)
+            return _are_mixed(program, which)
         return False if _rows.are_apart(program, which) else None
     except messages.ResultInDoubt:  # which may be raised only once
         raise

@@ -120,14 +120,14 @@ FAULTS = [
         "jfed/compress/_rounding.py",
         "jnp.broadcast_to(jnp.sum(node.rest[_UNROUNDED]), (0,))",
         "jnp.zeros(0)",
-        "tests/compress/test_transforms.py -k 'in_silence and feedback'",
+        "tests/compress/test_transforms.py -k in_silence",
     ),
     Fault(
         "straight through: error feedback counts as the reader of its message",
         "jfed/compress/_rounding.py",
         "vars(node)[_MEMORY].reading.is_due = True",
         "pass",
-        "tests/compress/test_transforms.py -k 'in_silence and feedback'",
+        "tests/compress/test_transforms.py -k in_silence",
     ),
     Fault(
         "own loop: qsgd without a key may send zeros for ever",

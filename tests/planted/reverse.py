@@ -115,7 +115,7 @@ FAULTS = [
         "jfed/_reverse/trained.py",
         "return bound(jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))())",
         "return None",
-        "tests/models/test_through_training.py -k 'within_a_transformation and Linen'",
+        "tests/models/test_through_training.py::test_the_derivative_is_true_for_a_loss_within_a_transformation",
     ),
     Fault(
         "reverse: the NaN of a dropped client passes a multiplication",
@@ -129,7 +129,7 @@ FAULTS = [
         "jfed/_reverse/zeros.py",
         "x if yes else _finite(x)",
         "x",
-        "tests/run/test_dropped_derivatives.py -k 'dropped_client and one_lane'",
+        "tests/run/test_dropped_derivatives.py -k dropped_client",
     ),
     Fault(
         "reverse: a round with a Ref is not mended",

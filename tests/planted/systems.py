@@ -64,6 +64,6 @@ FAULTS = [
         "jfed/systems/selection.py",
         "0.7 * first_left_out",
         "0.95 * first_left_out",
-        "tests/authors/test_settings.py -k oort",
+        "tests/authors/test_settings.py tests/systems/test_selection.py -k oort",
     ),
 ]
