@@ -136,8 +136,9 @@ def intercept(trace: Any, rule: Callable[[Any, Any, Sequence, dict], Any]) -> No
     from jax._src.interpreters import ad
     from jax._src.interpreters.partial_eval import DynamicJaxprTrace
 
-    if type(trace) in (ad.JVPTrace, ad.LinearizeTrace, DynamicJaxprTrace):
-        trace.__class__ = _intercepting(type(trace), rule)
+    kind: Any = type(trace)
+    if kind in (ad.JVPTrace, ad.LinearizeTrace, DynamicJaxprTrace):
+        trace.__class__ = _intercepting(kind, rule)
 
 
 @functools.cache
