@@ -106,8 +106,36 @@ FAULTS = [
     Fault(
         "reverse: a round in a user's loop is not noted",
         "jfed/_reverse/trained.py",
-        "    _around_rounds.update(compatibility.traces_around())\n",
+        "    _around_rounds.update(traces)\n",
         "",
         "tests/models/test_through_training.py -k ones_own",
+    ),
+    Fault(
+        "reverse: a jitted loss after training stops the derivative at running statistics",
+        "jfed/_reverse/trained.py",
+        "return bound(jax.make_jaxpr(lambda: primitive.bind(*operands, **parameters))())",
+        "return None",
+        "tests/models/test_through_training.py::test_the_derivative_is_true_for_a_loss_within_a_transformation",
+    ),
+    Fault(
+        "reverse: the NaN of a dropped client passes a multiplication",
+        "jfed/_reverse/zeros.py",
+        "& jnp.isnan(result), 0, result)",
+        "& False, 0, result)",
+        "tests/run/test_dropped_derivatives.py -k guarded",
+    ),
+    Fault(
+        "reverse: the NaN of a dropped client passes a matrix product",
+        "jfed/_reverse/zeros.py",
+        "x if yes else _finite(x)",
+        "x",
+        "tests/run/test_dropped_derivatives.py -k dropped_client",
+    ),
+    Fault(
+        "reverse: a round with a Ref is not mended",
+        "jfed/_reverse/call.py",
+        "jaxpr_as_fun(mending.mended(program))(*operands)",
+        "jaxpr_as_fun(program)(*operands)",
+        "tests/run/test_dropped_derivatives.py -k a_ref",
     ),
 ]
