@@ -71,7 +71,7 @@ def with_class_label(frame, classes, path):
 
 
 def features(train, rows, *, by_site=False):
-    """The features of some rows by their names, with plain pandas; `by_site`, a word needs five rows at a site."""
+    """The features of some rows by their names, with plain pandas; `by_site`, of the words that sites share."""
     found = {}
     for name in train.columns.drop(["outcome", "site"]):
         is_missing = rows[name].isna()
@@ -79,7 +79,9 @@ def features(train, rows, *, by_site=False):
             found[name] = rows[name].fillna(train[name].mean())
         else:
             known = train[name].dropna().unique()
-            known = [x for x in known if not by_site or (train[name] == x).groupby(train.site).sum().max() >= 5]
+            if by_site:
+                counts = [own.value_counts() for _, own in train[name].groupby(train.site)]
+                known = [*{x for own in counts if 2 * own[own >= 5].sum() >= own.sum() for x in own[own >= 5].index}]
             found |= {f"{name}={word}": rows[name] == word for word in known}
             is_missing = ~rows[name].isin(known)
         if train[name].isna().any():
