@@ -30,6 +30,7 @@ def test_each_row_has_its_use():
         "history",
         "seed",
         "strict",
+        "may_diverge",
         "merge_lora",
         "accept_changes",
         "retrain_changed",

@@ -227,7 +227,7 @@ def test_a_vocabulary_or_the_features_of_a_graph_that_were_counted_on_the_client
         with pytest.raises(ValueError, match=message):
             planned(["fedavg"], None, words, {"privacy": "local:8"} | values)
     graph = graphs.from_arrays(TRAIN["x"], TRAIN["y"], np.arange(240).reshape(-1, 2))
-    with pytest.raises(ValueError, match="features of all nodes"):
+    with pytest.raises(ValueError, match="features of the training nodes"):
         planned(["fedavg"], None, graph, {"privacy": "local:8", "standardise": True, "partition": "iid"})
 
 
