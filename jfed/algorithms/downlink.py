@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, compress, tree
+from jfed import _tangents, _validate, compress, tree
 from jfed._programs import _nan
 from jfed._training import _declaration, _exchanges, _keys, _needs
 from jfed.algorithms._declaring import declared
@@ -151,7 +151,8 @@ def _nbytes_of_kept(follow: optax.GradientTransformationExtraArgs, state: Downli
     """The bytes of this round's change if its sparsity varies; earlier changes count with their bound."""
 
     def message() -> Tree:
-        return _changes(follow, state.model.params, state.sender, state.model.round, jax.random.key(0))[0]
+        params, sender = _tangents.constant((state.model.params, state.sender))  # bytes have no derivative
+        return _changes(follow, params, sender, state.model.round, jax.random.key(0))[0]
 
     return compress.sent_nbytes(message()) if has_empty_slots(jax.eval_shape(message)) else None
 

@@ -14,6 +14,9 @@ import jax.numpy as jnp
 from jfed._training import _chains, _optimizer
 from jfed.core import Tree
 
+IF_TAKEN_APART = "if taken apart"
+"""Among the attributes of a node, and no part of its pytree, a function to call when JAX takes the node apart."""
+
 
 class Bound(NamedTuple):
     """What a compressor C declares about its error, for `compress.constants`.
@@ -106,6 +109,8 @@ def _flatten(node: Encoded) -> tuple[tuple, tuple]:
         return (), (node,)
     if handler is not None and handler.is_link and not handler.only_reads and not _stays_valid(node, handler.name):
         _refuse(handler, node)
+    if IF_TAKEN_APART in vars(node):
+        vars(node)[IF_TAKEN_APART]()
     return (node.payload, node.rest), (node.decoder, node.bound, node.rounds)
 
 

@@ -12,6 +12,7 @@ end and left the memory unread, or if a differentiated program is compiled that 
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from jax.interpreters import batching, mlir
 
 from jfed import _tangents, _validate
 from jfed._jax import compatibility
-from jfed.compress._encoded import Encoded, is_encoded, nodes
+from jfed.compress._encoded import IF_TAKEN_APART, Encoded, is_encoded, nodes
 from jfed.core import Tree
 
 _UNROUNDED = "unrounded array"  # the entry in the `rest` of an opened node
@@ -75,6 +76,7 @@ def opened(message: Tree) -> Tree:
     def read(node: Encoded) -> Encoded:
         memory = vars(node)[_MEMORY]
         memory.reading.is_due = False
+        vars(node).pop(IF_TAKEN_APART, None)
         return _with_rest(node, memory.rest)
 
     return _changed(message, _remembers, read)
@@ -99,9 +101,9 @@ def closed(message: Tree) -> Tree:
 
 
 def unread(message: Tree) -> Tree:
-    """The message that a link has decoded for its own state, and returns as if nothing had read its memories."""
+    """The message that a link has decoded for its own state, and whose memories are due again if it passes on."""
     for node in filter(_remembers, nodes(message)):
-        vars(node)[_MEMORY].reading.is_due = True
+        vars(node)[IF_TAKEN_APART] = functools.partial(setattr, vars(node)[_MEMORY].reading, "is_due", True)
     return message
 
 

@@ -107,6 +107,12 @@ def test_codes_without_a_float_never_lose_their_derivative_in_silence(name, boun
             jax.eval_shape(derivative, X)
 
 
+def test_the_state_of_ef21_has_its_derivative_if_the_message_is_not_used():
+    link = WITHOUT_FLOATS["ef21"]()
+    known = jax.jit(lambda x: jnp.sum(link.update(x, link.init(x))[1].known))
+    np.testing.assert_array_equal(jax.grad(known)(X), np.ones(SHAPE))
+
+
 def test_a_message_of_a_constant_is_decoded_within_a_derivative():
     message = sent(compress.low_precision("bfloat16"), X)
     gradient = jax.jit(jax.grad(lambda x: jnp.sum(x * compress.decode(message))))(X)

@@ -125,8 +125,8 @@ FAULTS = [
     Fault(
         "straight through: error feedback counts as the reader of its message",
         "jfed/compress/_rounding.py",
-        "vars(node)[_MEMORY].reading.is_due = True",
-        "pass",
+        '.reading, "is_due", True)',
+        '.reading, "is_due", False)',
         "tests/compress/test_transforms.py -k in_silence",
     ),
     Fault(
