@@ -134,14 +134,32 @@ def read_contents(folder: Path) -> Contents:
 
 
 def chosen_round(rows: _stopping.Rows, metric: str, result: str, order: Callable) -> int:
-    """The round that a table with this `result` reports; the last if no row has a finite value."""
+    """The round that a table reports.
+
+    Args:
+      rows: those of a run.
+      metric: of the comparison.
+      result: "last", "best" or "validation".
+      order: `min` or `max`.
+
+    Returns:
+      Its number; that of the last round if no row has a finite value.
+    """
     column = {"validation": f"validation_{metric}", "best": metric}.get(result)
     later = 0 if column is None else _stopping.since_best(rows, column, order)
     return rows[-1 - later % len(rows)]["round"]
 
 
 def check(where: str, out: Path, plan: Plan, seed: int, round: int | None = None) -> None:
-    """Raises a `ValueError` unless a run of the comparison in `out` has kept the model that its table reports."""
+    """Raises a `ValueError` unless a run has kept the model that its table reports.
+
+    Args:
+      where: begins the message.
+      out: the folder of the comparison.
+      plan: of the run's cell.
+      seed: of the run.
+      round: that of the model, in place of the table's.
+    """
     if seed not in range(plan.seeds) and not (seed_folder(plan.folder, seed) / FILE).exists():
         raise ValueError(f"{where}: no model of this run was kept. Give a seed from 0 to {plan.seeds - 1}.")
     folder = seed_folder(plan.folder, seed)

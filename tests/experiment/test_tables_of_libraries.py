@@ -104,7 +104,7 @@ def test_dates_and_truth_values_are_one_category_in_a_file_and_in_a_frame(tmp_pa
     (tmp_path / "north.csv").write_text(text)
     pd.read_csv(tmp_path / "north.csv", parse_dates=["day"]).to_parquet(tmp_path / "south.parquet")
     read = reading.read(tmp_path, 0.5, LABEL | {"words": ["smokes"]})
-    assert read.feature_names == ["day=2024-03-01", "day=2024-03-02", "smokes=FALSE", "smokes=TRUE", "smokes missing"]
+    assert read.feature_names == ["day=2024-03-01", "day=2024-03-02", "smokes=False", "smokes=True", "smokes missing"]
     np.testing.assert_array_equal(*np.split(np.asarray(read.train.examples["x"]), 2))
 
 

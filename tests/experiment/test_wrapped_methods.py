@@ -121,12 +121,12 @@ def test_it_has_the_same_guarantees_and_refusals(name, protection):
 
 
 @pytest.mark.parametrize("name", ["ditto", "fedbabu"])
-def test_an_algorithm_that_is_made_by_hand_warns_and_its_fix_works(name):
+def test_an_algorithm_that_is_made_by_hand_is_refused_and_its_fix_works(name):
     make, (examples, _) = registry.functions("method")[name], SETUPS[name]
     usual = {key: x for key, x in declare.of(make).usual.items() if key in _by_name.named(make)}
     declared, values = declare.method("Mine", usual=usual), {"test": 0.25, "cohort": 2}
-    (doubt,) = outcome(declared(through_function(make, by_hand)), examples(), **values)["warnings"]
-    assert f"hides {name}" in doubt.text and "algorithms.wrapped(method" in doubt.text
+    refusal = outcome(declared(through_function(make, by_hand)), examples(), **values)["refusal"]
+    assert f"hides {name}" in refusal and "algorithms.wrapped(method" in refusal
 
     def by_wrapped(method):
         return algorithms.wrapped(method, round=by_hand(method).round)
@@ -226,12 +226,12 @@ def test_a_wrapper_that_adds_personal_models_has_them_tested():
     assert cell.made().evaluation.tested == "personal"
 
 
-def test_values_to_try_that_choose_methods_of_other_tests_warn():
+def test_values_to_try_that_choose_methods_of_other_tests_are_refused():
     def either(work, is_calibrated):
         return algorithms.ccvr(work) if is_calibrated else algorithms.fedavg(work)
 
-    (doubt,) = outcome(either, records.arrays(), grid={"is_calibrated": [False, True]})["warnings"]
-    assert "is_calibrated=True" in doubt.text and "`settings`" in doubt.text
+    refusal = outcome(either, records.arrays(), grid={"is_calibrated": [False, True]})["refusal"]
+    assert "is_calibrated=True" in refusal and "`settings`" in refusal
 
 
 def test_a_wrapper_that_drops_the_metrics_still_gives_untrained_clients_the_global_model(tmp_path):

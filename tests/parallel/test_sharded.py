@@ -73,7 +73,7 @@ def test_an_optimizer_is_given_the_loss_and_gradients_that_passed_the_all_reduce
     def update(updates, state, params=None, *, value):
         return jax.tree.map(lambda g: -value * g, updates), state + 1
 
-    def doubling(x, axis, *, key):  # which declares that it is no sum
+    def doubling(x, axis, key=None):  # which declares that it is no sum
         return jax.tree.map(lambda t: 2 * t, psum(x, axis))
 
     optimizer = optax.GradientTransformationExtraArgs(lambda params: jnp.asarray(0.0), update)  # a weak type

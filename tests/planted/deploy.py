@@ -475,8 +475,8 @@ FAULTS = [
     Fault(
         "study: the moments of a site have its test rows",
         "jfed/experiment/_study/site.py",
-        "lambda x: x[rows], examples",
-        "lambda x: x, examples",
+        "lambda x: x[rows], self._read",
+        "lambda x: x, self._read",
         "tests/deploy/test_leaks.py -k its_test_rows",
     ),
     Fault(

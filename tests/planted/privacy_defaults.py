@@ -203,7 +203,7 @@ FAULTS = [
     Fault(
         "kept: a model of another round loads",
         "jfed/experiment/kept.py",
-        "if stored is None or final_summary(folder, None) is None:",
+        "if stored is None or round is not None or final_summary(folder, None) is None:",
         "if True:",
         "tests/experiment/test_kept.py -k only_for_the_round",
     ),

@@ -107,7 +107,7 @@ def shared(own: Table, whole: Summary, rows: np.ndarray) -> Summary:
         if isinstance(learned, list):
             counts = features[:, : len(learned)].sum(0)
             if words := list(itertools.compress(learned, are_shared(counts))):
-                _check_declared(name, np.count_nonzero(counts), whole["words"])
+                _check_declared(name, int(np.count_nonzero(counts)), whole["words"])
             columns.append(_column(name, words, len(x), int(is_gap.sum())))
         else:
             mean = 0.0 if is_gap.all() else float(features[~is_gap, 0].mean(dtype=float))

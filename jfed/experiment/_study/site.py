@@ -16,7 +16,7 @@ from jfed import data, deploy, messages
 from jfed._distributed._transport import most_bytes
 from jfed._storage import _files
 from jfed._training._labels import NO_LABEL
-from jfed.core import Population, Tree
+from jfed.core import Tree
 from jfed.data._tables import _cells, _sites
 from jfed.data.table import Rules
 from jfed.deploy import _works, processes
@@ -143,7 +143,7 @@ class Site:
         examples = jax.tree.map(lambda x: x[rows], self._read(self._files[self.name], rules, task))
         if "inputs" not in header:
             return agreement.moments(examples, task)
-        own = Population(examples, np.zeros(1, np.int32), np.array([len(rows)], np.int32))
+        own = data.population(examples, [len(rows)])
         return {"raw": rates.stable(own, None), "scaled": rates.stable(own, header["inputs"])}
 
     def _rows_to_describe(self, header: Json) -> np.ndarray:

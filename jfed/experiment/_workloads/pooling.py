@@ -55,7 +55,7 @@ def column_of(scored: Scored, name: str) -> str:
 
 def statistics(metrics: Mapping[str, Metric], found: Predictions, rows: int) -> Statistics:
     """What these metrics need of the predictions for the rows of one site; nothing if it has very few."""
-    functions, own = {metric.function for metric in metrics.values()}, {}
+    functions, own = {metric.function for metric in metrics.values()}, Statistics()
     if rows < _GROUP:
         return own
     if functions & {*_OF_COUNTS}:

@@ -31,11 +31,13 @@ def check_options(cell: Cell, events: Sequence[_effects.Event]) -> None:
 def check_trained(result: report.Comparison, call: Call, runs: Mapping[int, report.Run], *, may_diverge: bool) -> None:
     """Refuses the cells of a call that have ignored an option, or have diverged where that is not a finding."""
     for place, run in runs.items():
-        cell = call.cells[place]
-        if not result.has(cell.label, cell.setting) or call.is_job and not result.finished:
-            continue
-        check_options(cell, _caveats.events_in(run.folder))
+        cell, events = call.cells[place], _caveats.events_in(run.folder)
         found = [one.text for one in _doubts.warnings_of(run.folder) if one.category == messages.Diverged.__name__]
+        if not (found or _effects.missed(events)):
+            continue
+        if not result.has(cell.label, cell.setting) or (call.is_job and not result.finished):
+            continue  # the job that ends last judges it
+        check_options(cell, events)
         if found and not (may_diverge or _is_a_finding(result, cell)):
             raise ValueError(
                 f"compare: in {cell.title}, {found[0].removeprefix('record: ')} To see the table as it is, give "
@@ -47,5 +49,5 @@ def _is_a_finding(result: report.Comparison, cell: Cell) -> bool:
     """Whether an attack is at work, or the table marks the divergence of a method that trains in another setting."""
     if cell.threat is not None and "attack" in cell.threat.names and not is_none(cell.first().values.get("attack")):
         return True
-    lost = {one.setting: diverged(one.curves).any() for one in result.cells if one.method == cell.label}
+    lost = {one.setting: bool(diverged(one.curves).any()) for one in result.cells if one.method == cell.label}
     return lost[cell.setting] and not all(lost.values())
