@@ -29,7 +29,7 @@ import optax
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jfed import experiment, mesh, messages, plot, report
+from jfed import experiment, mesh, plot, report
 from jfed.parallel import schedules
 from jfed.parallel.layers.layered import Functions, Layered, Parts
 from jfed.parallel.layers.transformer import transformer
@@ -190,15 +190,14 @@ def program(config: Config, way: str, m: int, shape: tuple[int, int]) -> tuple[C
         return method.init(model.init(params)), {"x": drawn[:, :-1], "y": drawn[:, 1:]}, step
 
     all_given = [given(seed) for seed in range(config.seeds)]
-    with messages.unheard():  # the copies drift apart, which does not change their times
-        compiled = jax.jit(method.round).lower(*all_given[0]).compile()
+    compiled = jax.jit(method.round).lower(*all_given[0]).compile()
     jax.block_until_ready(compiled(*all_given[0]))
     return compiled, all_given
 
 
 def unsent(gradients: Any, axis_name: str, key: jax.Array | None = None) -> Any:
     """Replaces the all-reduce of copies that must not wait for each other. With `key`, it counts as lossy."""
-    return gradients
+    return jax.tree.map(lambda g: 0 * g, gradients)  # they agree without a message, and XLA still computes g
 
 
 def steady(config: Config, way: str, m: int) -> float:

@@ -36,7 +36,8 @@ def of_first_batches(batch_size: int) -> contextlib.AbstractContextManager:
 
 
 def _leaves_a_rest(batch_size: int) -> bool:
-    return bool(np.any(np.asarray(_sizes.get()()) % batch_size))
+    with jax.core.eval_context():  # the clients may have yet to be drawn
+        return bool(np.any(np.asarray(_sizes.get()()) % batch_size))
 
 
 def required(real: jax.Array, refusal: str) -> jax.Array:
