@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jfed import _marks, _origins, _validate, shuffle, statistics, tree
@@ -80,6 +79,7 @@ def sgd(
         is one array, before the gradient, so all terms of a loss and of a method see the same view. Each step, client
         and round draws a new view, by another key than the loss's. `work.whole`, the training loss over all examples
         that Mime, q-FedAvg and others read, draws a view of its own in each round. Evaluation is never augmented.
+        Segmentation masks under `"y"` move with their pixels.
       keep_optimizer: whether each client continues with the optimizer state of its last round, such as its momentum and
         the count of a schedule. The method then needs `num_clients`; one that cannot keep the state raises an error.
         Training outside rounds, such as `local.train` or fine-tuning before a test, starts anew.
@@ -143,7 +143,9 @@ def sgd(
                 "rows which are not padding."
             )
         if has_x and getattr(examples.get("y"), "ndim", 0) > 2:
-            _check_masks(augment, x)
+            from jfed.local import _masks
+
+            examples = {**examples, "y": _masks.moved(augment, key, x, examples["y"])}
         augmented = augment(key, x)
         return batch._replace(examples={**examples, "x": augmented} if has_x else augmented)
 
@@ -159,31 +161,6 @@ def sgd(
         return viewing._replace(remake=lambda change: augmenting(work.remake(change)))
 
     return augmenting(plain)
-
-
-def _check_masks(augment: Callable, x: Tree) -> None:
-    """Refuses an augmentation that moves one bright pixel of a black image, for examples whose labels are masks."""
-    if getattr(x, "ndim", 0) < 3:
-        return
-    black, keys = np.zeros(x.shape, x.dtype), range(-(-16 // len(x)))
-    images, pixel = black.copy(), np.s_[:, x.shape[1] // 4, x.shape[2] // 4]
-    images[pixel] = 255 if x.dtype == np.uint8 else 1
-    try:
-        with jax.ensure_compile_time_eval():
-            both = [[augment(jax.random.key(i), jnp.asarray(one)) for i in keys] for one in (images, black)]
-        change = np.abs(np.subtract(*(np.concatenate(each).astype(float) for each in both)))  # without added noise
-    except Exception:  # it needs the values of a trace, or fails again in the step
-        return
-    if change.shape[1:] != x.shape[1:] or np.any(_highest(change) > _highest(change[pixel])):
-        raise ValueError(
-            "sgd(augment): this augmentation moves the pixels of the images, but the segmentation masks stay where "
-            "they are. Use an augmentation that moves no pixels, such as data.augment.colour_jitter(), or augment "
-            "images and masks together in your loss."
-        )
-
-
-def _highest(rows: np.ndarray) -> np.ndarray:
-    return rows.reshape(len(rows), -1).max(1)
 
 
 def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: Batching, epochs: int) -> ClientWork:

@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import algorithms, clients, data, local, messages, privacy, sampling
+from jfed import algorithms, clients, data, local, privacy, sampling
 from jfed.core import Cohort, Shared
 
 KEY = jax.random.key(0)
@@ -101,16 +101,33 @@ def test_an_augmentation_that_cannot_apply_is_refused(augment, examples, message
         local.sgd(loss, optax.sgd(0.1), batch_size=4, augment=augment).whole(shared, client(), shared.params)
 
 
-def test_an_augmentation_that_moves_pixels_beside_masks_is_refused():
-    population = data.population({"x": np.ones((2, 8, 8, 1), np.float32), "y": np.zeros((2, 8, 8), int)}, [2])
+def views_with_masks(augment):
+    """What a loss sees of images of 4 x 4 blocks, whose brightness tells their class."""
+    y = np.random.default_rng(0).integers(0, 5, (8, 4, 3), np.uint8).repeat(4, 1).repeat(4, 2)
+    seen = []
 
-    def traced(augment):
-        work = local.sgd(lambda w, rows, key: w * rows["x"].sum((1, 2, 3)), optax.sgd(1), batch_size=2, augment=augment)
-        method, cohort = algorithms.fedavg(work), sampling.full(steps=work.steps)(population, jax.random.key(0), 0)
-        with messages.collected() as doubts:
-            jax.eval_shape(method.round, method.init(jnp.zeros(())), cohort, jax.random.key(0))
-        return doubts
+    def loss(w, rows, key):
+        jax.debug.callback(lambda rows: seen.append(jax.tree.map(np.asarray, rows)), rows)
+        return w * rows["x"].sum((1, 2, 3))
 
-    assert not traced(lambda key, x: x / 2 + jax.random.normal(key, (2, 8, 8, 1)))
-    with pytest.raises(ValueError, match="masks stay"):
-        traced(data.augment.crop_flip())
+    work = local.sgd(loss, optax.sgd(1), batch_size=8, augment=augment)
+    local.train(work, 0.0, {"x": np.stack([40 * (y + 1)] * 3, -1), "y": y}, jax.random.key(0))
+    jax.effects_barrier()
+    return seen[-1]["x"][..., 0], seen[-1]["y"], y
+
+
+@pytest.mark.parametrize("augment", [data.augment.crop_flip(3), lambda key, x: jnp.roll(x[:, ::-1], 5, 2)])
+def test_masks_move_with_their_pixels_and_padding_has_no_label(augment):
+    x, y, before = views_with_masks(augment)
+    np.testing.assert_array_equal(y, np.where(x == 0, -100, x.astype(int) // 40 - 1))
+    assert {one.tobytes() for one in y.astype(np.uint8)} != {one.tobytes() for one in before}
+
+
+def test_masks_follow_an_interpolation_stay_under_colours_and_are_refused_under_both():
+    x, y, _ = views_with_masks(data.augment.resized_crop(0.5))
+    is_pure = x % 40 == 0
+    assert is_pure.mean() > 0.4 and np.mean((y == x // 40 - 1)[is_pure]) > 0.98
+    _, y, before = views_with_masks(data.augment.colour_jitter())
+    assert {one.tobytes() for one in y} == {one.tobytes() for one in before}
+    with pytest.raises(ValueError, match="masks cannot follow"):
+        views_with_masks(data.augment.chain(data.augment.flip(), data.augment.colour_jitter()))

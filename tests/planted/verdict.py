@@ -51,6 +51,13 @@ FAULTS = [
         "tests/local/test_short_batches.py -k that_the_batch_size_divides",
     ),
     Fault(
+        "masks: they move by one pixel too far",
+        "jfed/local/_masks.py",
+        ".astype(int) - 1, 0",
+        ".astype(int), 0",
+        "tests/local/test_augment.py -k masks_move",
+    ),
+    Fault(
         "from_torch: a copy's functions hold the original's layers",
         "jfed/models/_from_torch/sharing.py",
         "_rebound(vars(layer), memo)",
