@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch._subclasses.fake_tensor import is_fake
 from torch.export.graph_signature import InputKind, OutputKind
@@ -71,8 +72,15 @@ class Caller(torch.nn.Module):
 
     def forward(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         """Calls the function."""
+        buffers = [(layer, dict(layer._buffers)) for layer in self.modules()] if torch.compiler.is_exporting() else []
         with self.explicit:
-            return self.function(self.module, *tensors)
+            results = self.function(self.module, *tensors)
+        for layer, before in buffers:  # the exporter misses an assignment to the buffer of an inner layer
+            for name, old in before.items():
+                new = layer._buffers.get(name)
+                if old is not None and new is not None and new is not old and new.shape == old.shape:
+                    old.copy_(new.detach())
+        return results
 
 
 class OnTheCpu(torch.overrides.TorchFunctionMode):
@@ -164,7 +172,7 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
     for target in [target for target in decompositions if name_of(target) in known]:
         del decompositions[target]
     try:
-        with quietly(), _machine.garbage_kept(), _torch.seeded(0), _buffers_restored(caller):
+        with quietly(), _machine.garbage_kept(), _torch.seeded(0), _restored(caller):
             program = torch.export.export(caller, tuple(tensors), strict=False).run_decompositions(decompositions)
     except lines.NotConverted:
         raise
@@ -201,15 +209,22 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
 
 
 @contextlib.contextmanager
-def _buffers_restored(module: torch.nn.Module) -> Iterator[None]:
-    """The exporter leaves a tensor without values in a buffer that was None."""
-    before = [(layer, dict(layer._buffers)) for layer in module.modules()]
+def _restored(module: torch.nn.Module) -> Iterator[None]:
+    """The exporter leaves tensors without values in new buffers and attributes, and really changes numpy's arrays."""
+    before = [(held, dict(held)) for layer in module.modules() for held in (layer._buffers, vars(layer))]
+    arrays = [(x, x.copy()) for _, held in before for x in held.values() if _is_writable_array(x)]
     try:
         yield
     finally:
-        for layer, buffers in before:
-            layer._buffers.clear()
-            layer._buffers.update(buffers)
+        for held, values in before:
+            held.clear()
+            held.update(values)
+        for x, values in arrays:
+            x[...] = values
+
+
+def _is_writable_array(x: Any) -> bool:
+    return isinstance(x, np.ndarray) and x.flags.writeable
 
 
 @contextlib.contextmanager
