@@ -68,11 +68,11 @@ class Caller(torch.nn.Module):
     def __init__(self, module: Any, function: Callable):
         super().__init__()
         self.module, self.function = module, function
-        self.explicit = _Explicit()
+        self.explicit, self.is_exported = _Explicit(), False
 
     def forward(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
         """Calls the function."""
-        buffers = [(layer, dict(layer._buffers)) for layer in self.modules()] if torch.compiler.is_exporting() else []
+        buffers = [(layer, dict(layer._buffers)) for layer in self.modules()] if self.is_exported else []
         with self.explicit:
             results = self.function(self.module, *tensors)
         for layer, before in buffers:  # the exporter misses an assignment to the buffer of an inner layer
@@ -110,6 +110,16 @@ def _on_cpu(value: Any) -> Any:
     return "cpu" if isinstance(value, str | torch.device) and str(value) != "meta" else value
 
 
+class _Passed:
+    """The result of a check of values, on which a distribution branches, or which it asserts as a tensor."""
+
+    def __bool__(self) -> bool:
+        return True
+
+    def cpu(self) -> torch.Tensor:
+        return torch.ones((), dtype=torch.bool)
+
+
 class _Explicit(OnTheCpu):
     """Writes `.data` and `no_grad` as `detach`, since an exported graph forgets that they stop gradients."""
 
@@ -119,7 +129,7 @@ class _Explicit(OnTheCpu):
 
     def call(self, function: Any, args: tuple, kwargs: dict) -> Any:
         if function is torch._is_all_true:  # by which torch.distributions checks values, which are not known here
-            return True
+            return _Passed()
         if function is torch.autograd.grad:
             self.gradient_call = list(traceback.extract_stack())
         if kwargs.get("generator") not in (None, torch.default_generator):
@@ -173,6 +183,7 @@ def exported(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection[
         del decompositions[target]
     try:
         with quietly(), _machine.garbage_kept(), _torch.seeded(0), _restored(caller):
+            caller.is_exported = True
             program = torch.export.export(caller, tuple(tensors), strict=False).run_decompositions(decompositions)
     except lines.NotConverted:
         raise

@@ -5,7 +5,6 @@ module that this pass declines, such as one that reads a value or fails. The pas
 of the module would, so no graph is kept from one command for the next.
 """
 
-import contextlib
 import copy
 import functools
 import operator
@@ -15,6 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import torch
+from torch._export.utils import _compiling_state_context
 from torch.fx import Node
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -60,7 +60,8 @@ def _recorded(caller: Caller, tensors: Sequence[torch.Tensor], known: Collection
     given = [recorder.stand_in(x) for x in tensors]
     inputs = list(map(recorder.node_of, given))
     before = {name: recorder.node_of(stand_ins[id(x)]) for name, x in held.items()}
-    with _as_in_export(), recorder.shapes_only, torch._C._AutoDispatchBelowADInplaceOrView(), recorder:
+    # Libraries such as transformers skip their checks of values if `torch.compiler.is_exporting()`.
+    with _compiling_state_context(), recorder.shapes_only, torch._C._AutoDispatchBelowADInplaceOrView(), recorder:
         results = copied(*given)
     after = {name: recorder.node_of(x) for name, x in exporting.tensors_of(copied).items()}
     if recorder.has_declined or after.keys() != before.keys():  # the module may have caught the exception
@@ -84,17 +85,6 @@ def _check_changes(new: dict[str, torch.Tensor], old: dict[str, torch.Tensor], a
     for name, x in new.items():
         if (x.shape, x.dtype) != (old[name].shape, old[name].dtype) or owners[_memory(old[name])] > 1:
             raise _Declined
-
-
-@contextlib.contextmanager
-def _as_in_export() -> Iterator[None]:
-    """Libraries such as transformers skip their checks of values if `torch.compiler.is_exporting()`."""
-    before = torch.compiler._is_compiling_flag, torch.compiler._is_exporting_flag
-    torch.compiler._is_compiling_flag = torch.compiler._is_exporting_flag = True
-    try:
-        yield
-    finally:
-        torch.compiler._is_compiling_flag, torch.compiler._is_exporting_flag = before
 
 
 class _Recorder(TorchDispatchMode):
