@@ -55,7 +55,6 @@ class Limits(NamedTuple):
 
     exchanges: int  # with noise, of each sampled client
     noise: str | None  # the label of the noise that it is calibrated for
-    rounds: list[str]  # the names of the methods whose rounds have begun within it
 
 
 class Everyone(NamedTuple):

@@ -19,9 +19,13 @@ from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
 from jfed._training._declaration import UPDATE, Declaration, Message
 from jfed._training._optimizer import nodes
-from jfed.core import ClientWork, Tree
+from jfed.core import ClientWork, Cohort, Shared, Tree
 
 _NOISY, _TRAINED, _SECURE = "jfed_private", "jfed_trained", "jfed_secure"
+_COHORT = "jfed_cohort"
+
+OUTSIDE_STEPS = "jfed_outside_steps"
+"""The label of the examples as a work of DP-SGD gets them before and after its steps; no noise hides these."""
 
 _labels = jax.make_user_context(default_value=False)  # a context of JAX, which keeps these traces from all others
 
@@ -29,6 +33,36 @@ _labels = jax.make_user_context(default_value=False)  # a context of JAX, which 
 def labelling() -> contextlib.AbstractContextManager:
     """Lets the functions below label values within a block; other programs stay without these operations."""
     return _labels(True)
+
+
+def following_cohorts() -> contextlib.AbstractContextManager:
+    """Like `labelling`, for a trace that shows what the user's wrappers do to a cohort."""
+    return _labels(_COHORT)
+
+
+def as_arrived(cohort: Cohort) -> Cohort:
+    """Declares that a round of jfed begins with this cohort; under `following_cohorts`, it labels each field."""
+    if _labels.value != _COHORT:
+        return cohort
+    return jax.tree.map_with_path(lambda path, x: checkpoint_name(x, f"{_COHORT} {path[0].name}"), cohort)
+
+
+def field_of_cohort(label: str | None) -> str | None:
+    """The name of the field to which `as_arrived` has given a label; None for any other."""
+    kind, _, name = (label or "").partition(" ")
+    return name if kind == _COHORT else None
+
+
+def as_harmless(changed: Cohort, given: Cohort) -> Cohort:
+    """Declares that a wrapper of jfed answers for its change of a cohort, which `following_cohorts` leaves out."""
+    return given if _labels.value == _COHORT else changed
+
+
+def outside_steps(work: ClientWork, shared: Shared) -> Shared:
+    """What the `start` or the `finish` of a work gets."""
+    if not (_labels.value and work.by_example):
+        return shared
+    return shared._replace(examples=jax.tree.map(lambda x: checkpoint_name(x, OUTSIDE_STEPS), shared.examples))
 
 
 def label_of_noise(*mechanism: object) -> str:

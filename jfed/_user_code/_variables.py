@@ -30,6 +30,7 @@ _OF_PYTHON = Path(sysconfig.get_path("stdlib"))
 _OF_JFED = Path(__file__).parents[1]
 _OF_PACKAGES = {"site-packages", "dist-packages"}
 _CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
+_SIZES = {"__len__", "dtype", "ndim", "shape"}
 _LEAVES = str | bytes | int | float | jax.Array | np.ndarray | np.generic | None
 
 Read = list[tuple[str, Any]]
@@ -82,7 +83,7 @@ def _search(values: list[Any], attributes: Set[str], skip: Callable[[Any], bool]
             if origin := _origins.of(value):
                 waiting += [origin.args, origin.kwargs]
             elif not is_public(value):
-                read = list(_read_by(value) if inspect.isfunction(value) else _attributes(value, attributes))
+                read = list(read_by(value) if inspect.isfunction(value) else _attributes(value, attributes))
                 waiting += [*_parts(value), *(x for _, x in read)]
             yield value, read
 
@@ -128,13 +129,16 @@ def methods_of(kind: type) -> list[Any]:
     return [function for function in map(inspect.unwrap, found) if inspect.isfunction(function)]
 
 
-def _read_by(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
-    """The variables that a user's function reads; only an entry or an attribute, where it reads no more."""
+def read_by(function: types.FunctionType, *, sizes: bool = True) -> Iterator[tuple[str, Any]]:
+    """The variables that a user's function reads; only an entry or an attribute, where it reads no more.
+
+    Without `sizes`, those are left out of which it takes only the length, the shape or the dtype.
+    """
     if not is_users(function):
         return
     scopes = {"global": function.__globals__, "closure": closure_of(function), "import": sys.modules}
     for scope, name, *steps in _paths(function.__code__, function.__globals__.get("__package__")):
-        if name not in scopes[scope]:
+        if name not in scopes[scope] or (not sizes and _SIZES.intersection(steps)):
             continue
         value = scopes[scope][name]
         for step in steps:
@@ -182,7 +186,8 @@ def _paths(code: types.CodeType, package: str | None) -> Iterator[list[Any]]:
                 path, rest = [*path, rest[0].argval], rest[2:]
             else:
                 break
-        yield path
+        is_measured = steps[place - 1].argval == "len" and rest and (rest[0].opname, rest[0].arg) == ("CALL", 1)
+        yield [*path, "__len__"] if is_measured else path
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from _paths(constant, package)

@@ -12,7 +12,7 @@ from jfed import _validate, statistics, tree
 from jfed._programs import _nan
 from jfed._training import _declaration, _optimizer
 from jfed._training._declaration import wrapped
-from jfed._training._influence import OwnNoise, check_examples
+from jfed._training._influence import OwnNoise, as_harmless, check_examples
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import federated
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Tree
@@ -185,7 +185,7 @@ def equally_weighted(algorithm: Algorithm, *, once: bool = True) -> Algorithm:
     """
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        cohort = cohort.without_repeats() if once else cohort
+        cohort = as_harmless(cohort.without_repeats() if once else cohort, cohort)
         return algorithm.round(state, cohort._replace(weight=jnp.where(cohort.weight > 0, 1.0, cohort.weight)), key)
 
     return declared(wrapped(algorithm, round=round_fn), weighs_equally=True)

@@ -137,7 +137,7 @@ class Terms(NamedTuple):
         """Lets an exchange of a round in Python find out whether the noise of the budget covers its message."""
         if self.updates is None:
             return None
-        return Limits(self.updates, None if self.mechanism is None else noise_of(self.mechanism.guarantee), rounds=[])
+        return Limits(self.updates, None if self.mechanism is None else noise_of(self.mechanism.guarantee))
 
     def _noises(self) -> set[str]:
         """The places at which the mechanism adds noise, as `_works.noises` names them."""

@@ -20,7 +20,7 @@ from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._programs import _nan
 from jfed._training import _declaration, _keys, _optimizer, _stepping
-from jfed._training._influence import as_trained
+from jfed._training._influence import as_arrived, as_trained, outside_steps
 from jfed.clients.cores import by_default
 from jfed.compress import _rounding
 from jfed.core import Algorithm, ClientMap, ClientWork, Cohort, Shared, Traffic, Tree
@@ -146,7 +146,7 @@ def decentralised(
 
     def round_fn(state: PeersState, cohort: Cohort, key: jax.Array) -> tuple[PeersState, dict]:
         key = _keys.portable(key)
-        clients, arrives = mixer.alike(by_peer(where, cohort, n))
+        clients, arrives = mixer.alike(by_peer(where, as_arrived(cohort), n))
         present = mixer.alike(clients.weight != 0)
         server_key = jax.random.fold_in(key, _keys.SERVER)
         used = None if links is None else links(jax.random.fold_in(server_key, _keys.NO_CLIENT))
@@ -330,7 +330,7 @@ def of_peers(work: ClientWork) -> ClientWork:
         return shared._replace(params=client.state), client._replace(state=())
 
     def finish_fn(shared: Shared, client: Cohort, carry: Tree) -> tuple[tuple, dict]:
-        g, trained = work.finish(*of(shared, client), carry)
+        g, trained = work.finish(*of(outside_steps(work, shared), client), carry)
         trains = (client.weight != 0) & (client.steps > 0)
         sound = tree.all_finite(g) & trains
         g = tree.select(sound, g, tree.zeros(g))
@@ -341,7 +341,7 @@ def of_peers(work: ClientWork) -> ClientWork:
 
     return ClientWork(
         work.steps,
-        start=lambda shared, client: work.start(*of(shared, client)),
+        start=lambda shared, client: work.start(*of(outside_steps(work, shared), client)),
         step=lambda shared, client, carry, t: work.step(*of(shared, client), carry, t),
         finish=finish_fn,
     )

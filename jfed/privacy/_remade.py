@@ -24,7 +24,7 @@ from jfed.local.poisson import rows_for
 Change = Callable[[Gradient], Gradient]
 Batches = Callable[[int], Batch]
 
-_NOISY, _EXACT = "jfed_with_noise", "jfed_without_noise"  # labels in the program of the stand-in
+_NOISY, _EXACT, _KEY = "jfed_with_noise", "jfed_without_noise", "jfed_key"  # labels in the program of the stand-in
 
 
 class Private(NamedTuple):
@@ -40,7 +40,7 @@ class _Use(NamedTuple):
     """How a change uses examples in one step."""
 
     several_gradients: bool = False
-    bypasses_noise: bool = False  # it reads the batch or its loss, or mixes examples
+    bypasses_noise: bool = False  # it reads the batch or its loss, mixes examples, or replaces the key
     other_examples: bool = False  # it reads more than one batch, which clipping by example cannot bound
 
 
@@ -112,10 +112,10 @@ def _use(change: Change, shared: Shared, client: Cohort, params: Tree, batch: Ba
     """Traces a change around the stand-in, and follows the examples through its program."""
     own, batches_read = batch(0), set()
 
-    def result(rows: tuple, all_examples: Tree) -> tuple:
+    def result(rows: tuple, all_examples: Tree, key: jax.Array) -> tuple:
         def read(ahead: int) -> Batch:
             batches_read.add(ahead)
-            return Batch._make([*rows, own.key])
+            return Batch._make([*rows, key])
 
         given = shared and shared._replace(examples=all_examples)
         sums = change(_stand_in)(given, client, params, read)
@@ -123,14 +123,19 @@ def _use(change: Change, shared: Shared, client: Cohort, params: Tree, batch: Ba
 
     rows, all_examples = (own.examples, own.real), shared and shared.examples
     try:
-        program = jax.make_jaxpr(result)(rows, all_examples).jaxpr
+        traced = jax.make_jaxpr(result)(rows, all_examples, own.key)
     except Exception:  # clipping is safe for any change, and shows the error if it is the change's own
         return _Use(bypasses_noise=True)
+    program = traced.jaxpr
     if _dependence.times_computed(program, _NOISY) > 1:
         return _Use(several_gradients=True)
     is_row = [place < len(jax.tree.leaves(rows)) for place in range(len(program.invars))]
-    if len(batches_read) > 1 or any(_dependence.dependent(program, [not x for x in is_row], {})):
+    is_key = [place == len(is_row) - 1 for place in range(len(is_row))]
+    is_other = [not (row or key) for row, key in zip(is_row, is_key, strict=True)]
+    if len(batches_read) > 1 or any(_dependence.dependent(program, is_other, {})):
         return _Use(bypasses_noise=True, other_examples=True)
+    if not all(_dependence.of_labelled(traced, is_key, _KEY)):  # the noise must draw from the key of its own step
+        return _Use(bypasses_noise=True)
     reads_batch = any(_dependence.dependent(program, is_row, {_NOISY: False, _EXACT: True}))
     return _Use(bypasses_noise=reads_batch or _mixes(change, shared, client, params, own))
 
@@ -138,7 +143,8 @@ def _use(change: Change, shared: Shared, client: Cohort, params: Tree, batch: Ba
 def _stand_in(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
     """Has the shapes of a private gradient, and depends on its arguments as that does; it is traced, and never run."""
     examples, real, key = batch(0)
-    uncovered = _number_of(shared and shared._replace(examples=()), client, params, key)
+    uncovered = _number_of(shared and shared._replace(examples=()), client, params)
+    uncovered += checkpoint_name(_number_of(key), _KEY)
     noisy = _exact_derivative(checkpoint_name(uncovered + _number_of(examples, real), _NOISY) + uncovered)
     gradient = jax.tree.map(lambda x: jnp.broadcast_to(noisy, jnp.shape(x)).astype(jnp.result_type(x)), params)
     return Sums(gradient, checkpoint_name(noisy, _EXACT), jnp.asarray(len(real), float))

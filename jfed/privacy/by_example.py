@@ -43,15 +43,16 @@ def private_examples(
     The norms follow from the inputs and output gradients of products, convolutions and embeddings, so most gradients
     of single examples are never formed. An example whose gradient or norm is not finite counts as an empty one.
 
-    A later `remake` of this work stays private. A change of the gradient that reads the batch or its loss, or that
-    mixes examples, is applied to each example alone and clipped with it, and so are all changes before it. Other
-    changes, such as a proximal term or an augmentation, are applied to the noisy gradient of the batch. A change is
-    refused if it takes several gradients in a step, or reads other batches or `shared.examples`. Terms in the client
-    optimizer see only the noisy gradient.
+    A later `remake` of this work stays private. A change of the gradient that reads the batch or its loss, mixes
+    examples or replaces the batch's key is applied to each example alone and clipped with it, and so are all changes
+    before it. Other changes, such as a proximal term or an augmentation, are applied to the noisy gradient of the
+    batch. A change is refused if it takes several gradients in a step, or reads other batches or `shared.examples`.
+    Terms in the client optimizer see only the noisy gradient.
 
-    The following go unnoticed, and void the guarantee: a `start`, `step` or `finish` that reads examples, put in by
-    `work._replace`; examples that a function closes over, or that a method keeps in `client.state` or `shared.extra`;
-    a change that gives several steps the same key; and mixing that a probe on random numbers does not show.
+    The guarantee is void with a `step` that takes several of these, with a `start` or `finish` that reads examples,
+    and with examples that a function closes over, or that a method keeps in `client.state` or `shared.extra`. A
+    comparison refuses these under `privacy=example`; your own loop is not checked, and gets no epsilon from jfed.
+    Whether examples influence each other is read from the program, or else tried on random numbers.
 
     For epsilon = 4 without amplification, take `noise=privacy.noise_for(4.0, rounds=E * R, delta=1e-5)`. With
     `local.poisson_batches(work)`, you may also give the `rate` of its batches to the accountant; `rounds` must then be

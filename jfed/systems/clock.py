@@ -14,7 +14,7 @@ import numpy as np
 
 from jfed import _origins, _sizes, _validate, tree
 from jfed._cpu import _cores
-from jfed._training import _declaration, _exchanges, _keys, _undeclared
+from jfed._training import _declaration, _exchanges, _influence, _keys, _undeclared
 from jfed._training._summands import protection_of
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Traffic, Tree
@@ -204,7 +204,8 @@ def clocked(
         sends_reply = counts if noted is None else jnp.where(noted.keeps_late, returns, counts)
         contacted = online if polls else asked
         size = jnp.where(sampled & ~contacted, 0, cohort.size)
-        after, metrics = algorithm.round(state.method, only(cohort._replace(size=size, steps=steps), sends_reply), key)
+        replying = only(cohort._replace(size=size, steps=steps), sends_reply)
+        after, metrics = algorithm.round(state.method, _influence.as_harmless(replying, cohort), key)
         trip = Trip(
             jnp.where(contacted, trip.receiving, 0.0),
             jnp.where(asked, jnp.minimum(trip.computing, jnp.maximum(leaves - begins_training, 0.0)), 0.0),

@@ -202,7 +202,7 @@ FAULTS = [
     Fault(
         "protections: a method may ignore its noise",
         "jfed/experiment/_protections/flows.py",
-        "any(self._reached(noise, examples=True, rows=False)) or any(by_sizes)",
+        "any(self._reached(labels, examples=True, rows=False)) or any(by_sizes)",
         "False",
         "tests/experiment/test_protections.py -k lambda",
     ),

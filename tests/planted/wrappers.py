@@ -63,11 +63,11 @@ FAULTS = [
         f"{_NOISE} -k inherits_a_secure_sum",
     ),
     Fault(
-        "wrappers: a round in Python may be called twice under a budget",
-        "jfed/algorithms/_python/_limits.py",
-        "if len(limits.rounds) > 1:",
-        "if len(limits.rounds) > 2:",
-        f"{_NOISE} -k a_round_in_python",
+        "wrappers: a round in Python may be wrapped under a budget",
+        _CHECKS,
+        'if declaration.round_by != "jfed":',
+        "if False:",
+        "tests/privacy/test_own_code.py -k a_wrapper_around_a_round_in_python",
     ),
     Fault(
         "wrappers: the test adapts by the comparison's value, and not by the call's",

@@ -276,7 +276,7 @@ def test_a_round_in_python_is_held_to_the_noise_of_its_budget_once_a_round(tmp_p
     def weaker(work, **options):
         return in_python(work, **options | {"uplink": privacy.local_gaussian(clip=1.0, noise=0.001)})
 
-    for method, words in ((repeated, "calls it twice"), (weaker, "noise that you add yourself")):
+    for method, words in ((repeated, "wraps a round in Python"), (weaker, "noise that you add yourself")):
         with pytest.raises(ValueError, match=words):
             compared([method], tmp_path / words, privacy="local:1000")
 

@@ -121,7 +121,10 @@ class Program:
             traced = jax.make_jaxpr(exchanged)(*private, public, client._replace(state=()))
         examples, memory = (len(jax.tree.leaves(part)) for part in private)
         flags = [True] * examples + [not by_example] * memory + [False] * (len(traced.jaxpr.invars) - examples - memory)
-        return any(_dependence.dependent(traced.jaxpr, flags, _influence.private_labels(traced.jaxpr, noise)))
+        if any(_dependence.dependent(traced.jaxpr, flags, _influence.private_labels(traced.jaxpr, noise))):
+            return True
+        unclipped = {_influence.OUTSIDE_STEPS: True}
+        return by_example and any(_dependence.dependent(traced.jaxpr, [False] * len(flags), unclipped))
 
     def _untrained(self, shared: Shared, client: Cohort) -> tuple[Tree, Tree]:
         """The message of a client that takes no step, and its carry."""

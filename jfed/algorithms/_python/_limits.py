@@ -25,14 +25,6 @@ class Allowance:
         self._most = math.inf if declared is None else declared
         self._most = self._most if limits is None else min(self._most, limits.exchanges)
         self._used = collections.Counter[int]()
-        if limits is not None:
-            limits.rounds.append(where)
-            if len(limits.rounds) > 1:
-                raise ValueError(
-                    f"{where}: a wrapper around this method's round calls it twice, but the DP noise is calibrated for "
-                    "one call. Train twice within one round and pass exchanges=2 to in_python, or give the method "
-                    "privacy=none."
-                )
 
     def spend(self, call: str, costs: Sequence[tuple[int, int]]) -> None:
         """Refuses a call that would give a client too many further exchanges; `costs` has them with its id."""

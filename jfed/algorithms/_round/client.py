@@ -19,7 +19,7 @@ from jfed import _machine, _marks, _reverse, compress, tree
 from jfed._jax import compatibility
 from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
-from jfed._training._influence import OwnNoise, as_trained
+from jfed._training._influence import OwnNoise, as_arrived, as_trained, outside_steps
 from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer, _summing
 from jfed.compress import _rounding
@@ -205,6 +205,8 @@ def trained(
     side: ClientSide, combination: "Combination", client_map: ClientMap, shared: Shared, clients: Cohort
 ) -> Trained:
     """Lets the clients of a round train, and gives their messages to a combination."""
+    arrived = as_arrived(clients._replace(examples=shared.examples))
+    shared, clients = shared._replace(examples=arrived.examples), arrived._replace(examples=())
     work = sending(side, combination)
     kept, added = mapped(side, work, client_map, shared, clients)
     nbytes = kept.get("bytes")  # which a clock also reads of a round that it discards
@@ -221,7 +223,8 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
     work = side.work
 
     def start(shared: Shared, client: Cohort) -> Tree:
-        return _kept_optimizer.resumed(work.start(*_inputs(work, shared, client)), client.state["uplink"])
+        carry = work.start(*_inputs(work, outside_steps(work, shared), client))
+        return _kept_optimizer.resumed(carry, client.state["uplink"])
 
     def finish(shared: Shared, client: Cohort, carry: Tree) -> tuple[dict, dict]:
         sent, memory = _send(side, shared, client, carry)
@@ -334,7 +337,7 @@ def _inputs(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Shared, C
 def _send(side: ClientSide, shared: Shared, client: Cohort, carry: Tree) -> tuple[Sent, dict]:
     """Makes a client's message, and its states after the round."""
     before = {name: client.state[name] for name in ("uplink", "memory")}
-    update, trained = side.work.finish(*_inputs(side.work, shared, client), carry)
+    update, trained = side.work.finish(*_inputs(side.work, outside_steps(side.work, shared), client), carry)
     update, memory = (update, before["memory"]) if side.memory is None else update
     message, uplink = _compressed(side, update, _kept_optimizer.uplink_of(before["uplink"]), shared, client)
     if "secret" in client.state:  # no noise covers the loss, so the node keeps it

@@ -5,6 +5,9 @@ system      fleet, conditions, deadline and secure sum of a cell
 private     its privacy budget, and the parts that are calibrated for it
 planning    gives these to a cell
 checks      refuses what would void a guarantee; `flows` follows the examples through a round
+cohorts     follows the sampled clients through a user's wrapper
+own_code    searches a user's functions for examples, and for steps around those of DP-SGD
+unchecked   whether an epsilon holds for noise that no budget has calibrated
 signal      warns of a budget that leaves none
 secret      the key of a run whose model must be private
 facts       all this in words, also if it was given in Python

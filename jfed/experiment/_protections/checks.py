@@ -13,7 +13,7 @@ from jfed._training._summands import protection_of
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._dp_fedavg import dp_fedavg
-from jfed.experiment._protections import flows
+from jfed.experiment._protections import cohorts, flows, own_code, unchecked
 from jfed.experiment._protections.private import budget_of
 from jfed.experiment._protections.system import System
 from jfed.experiment.cell import Cell
@@ -230,7 +230,15 @@ def _check_guarantee(cell: Cell, population: Population) -> None:
     own_functions = list(filter(_by_name.is_users, (cell.method, cell.work)))
     if reads := set().union(*map(_by_name.takes, own_functions)) & {"train", "validation"}:
         raise _Refused(f"it reads the clients' examples without noise, through the argument `{min(reads)}`.")
+    work = declaration.parts.work
+    if cell.private.budget.kind == "example" and own_functions and work is not None and own_code.has_own_step(work):
+        raise _Refused(
+            "its work has a `step` of your own, so jfed cannot count the steps of DP-SGD. Pass on the `work` that the "
+            "method gets, and change it by `work.remake` or by the `after_step` of algorithms.build."
+        )
     if declaration.in_python:
+        if fault := _fault_in_python(cell, declaration, population):
+            raise _Refused(f"{fault}.")
         return
     further = [one for one in declaration.messages if _influence.bypasses_uplink(one) and one.is_sent(params)]
     if further and cell.private.budget.kind != "example":
@@ -244,8 +252,13 @@ def _check_guarantee(cell: Cell, population: Population) -> None:
         has_no_noise = traced.reveal_examples(hides_sizes=hides_sizes)
         cause = flows.LEAK if has_no_noise else "it adds its own noise instead of that which is calibrated for it"
         raise _Refused(f"{cause}. A method of your own must pass on the `{option}` that it gets.")
-    if own_functions and flows.holds_examples(traced, population):
+    if _has_own_code(cell) and flows.holds_examples(traced, population):
         raise _Refused("one of its functions closes over the clients' examples, and reads them without noise.")
+    if option == "work" and own_functions and traced.read_examples_outside_steps():
+        raise _Refused(
+            "its clients read their examples outside the steps of DP-SGD, in the `start` or `finish` of a work. Read "
+            "examples only in the loss."
+        )
     if declaration.round_by == "jfed":
         return
     if protection_of(declaration.parts.summed_as).fewest:
@@ -257,6 +270,36 @@ def _check_guarantee(cell: Cell, population: Population) -> None:
             "its round runs the clients itself, so jfed cannot count how often they train. Write it with "
             "algorithms.build or algorithms.in_python."
         )
+    if fault := _fault_of_cohort(cell, population):
+        raise _Refused(f"{fault}.")
+
+
+def _has_own_code(cell: Cell) -> bool:
+    given = [cell.method, cell.work, cell.model, *(cell.values[name] for name in cell.given & cell.values.keys())]
+    functions = [part for value in given for part in (value if isinstance(value, tuple) else [value])]
+    return any(callable(function) and _by_name.is_users(function) for function in functions)
+
+
+def _fault_in_python(cell: Cell, declaration: _declaration.Declaration, population: Population) -> str:
+    """Why no epsilon holds for a round in Python, and after a full stop the fix; exchanges are checked as it runs."""
+    if declaration.round_by != "jfed":
+        return (
+            "it wraps a round in Python in another function, which gets the examples and the loss without noise. Move "
+            "the wrapper's code into the round that you give to in_python"
+        )
+    if name := own_code.variable_with_examples(declaration.untraced, [population, cell.clients.train]):
+        return (
+            f"one of its functions reads the clients' examples without noise, from `{name}`. Use only the examples "
+            "that jfed gives to a client, and at the server only public ones"
+        )
+    return ""
+
+
+def _fault_of_cohort(cell: Cell, population: Population) -> str:
+    """The same for what a wrapper does to the sampled clients; those of the comparison are left out."""
+    one = _on_one_lane(cell)
+    params = jax.eval_shape(cell.model.init, jax.random.key(0))
+    return cohorts.fault(one._bare_algorithm(), one.made().sampler, population, params)
 
 
 def _check_without_budget(cell: Cell, population: Population) -> None:
@@ -289,11 +332,13 @@ def _check_without_budget(cell: Cell, population: Population) -> None:
     if has_noise and exposed:
         raise ValueError(f"compare: no epsilon would hold for {cell.label}, since {exposed}")
     traced = _traced(cell, population) if declaration.round_by == "wrapper" and (is_secure or has_noise) else None
-    if traced is None:
-        return
-    if is_secure:
+    if traced is not None and is_secure:
         _check_secure_sums(cell, traced)
-    if has_noise and (fault := flows.fault_of_wrapper(traced, declaration)):
+    fault = flows.fault_of_wrapper(traced, declaration) if traced is not None and has_noise else ""
+    if not fault and declaration.guarantee is not None:
+        parts, params = _on_one_lane(cell).made(), jax.eval_shape(cell.model.init, jax.random.key(0))
+        fault = unchecked.reason(parts.algorithm, parts.sampler, population, params)
+    if fault:
         raise ValueError(f"compare: no epsilon would hold for {cell.label}, since {fault}.")
 
 

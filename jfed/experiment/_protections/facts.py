@@ -3,11 +3,14 @@
 import inspect
 from typing import Any
 
+import jax
+
 from jfed import _origins
 from jfed._training import _declaration, _optimizer
 from jfed._training._influence import OwnNoise, has_noise
 from jfed._training._summands import protection_of
 from jfed.core import Tree
+from jfed.experiment._protections import unchecked
 from jfed.experiment._workloads.workload import Facts, Made
 from jfed.experiment.cell import Cell
 from jfed.privacy.budgets import default_delta
@@ -41,13 +44,19 @@ def facts(cell: Cell, parts: Made, state: Tree) -> Facts:
             own["summed_as"] = _call(summed_as)
         noises = {"DP-SGD": work is not None and work.by_example, "local DP": bool(_optimizer.nodes(state, OwnNoise))}
         own["noise"] = " and ".join(name for name, is_added in noises.items() if is_added)
-        if has_noise(declaration) and getattr(parts.sampler, "rate", None):
+        if has_noise(declaration) and getattr(parts.sampler, "rate", None) and not _is_unchecked(cell, parts):
             own["delta"] = f"{default_delta(cell.clients.number):.2g}"
     own[SEEDED] = "anyone who knows the seed" * _has_seeded_noise(cell, declaration, state)
     return own | {
         "audit": f"{cell.probes['audit']:,} canaries" if "audit" in cell.probes else "",
         "inverted": "the initial model" * ("invert" in cell.probes),
     }
+
+
+def _is_unchecked(cell: Cell, parts: Made) -> bool:
+    """Whether the rows of a cell with its own noise have no epsilon."""
+    params = jax.eval_shape(cell.model.init, jax.random.key(0))
+    return bool(unchecked.reason(parts.algorithm, parts.sampler, cell.clients.of_seed(0)[0], params))
 
 
 def _has_seeded_noise(cell: Cell, declaration: _declaration.Declaration, state: Tree) -> bool:

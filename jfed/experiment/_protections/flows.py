@@ -8,12 +8,11 @@ wrapper calls, and not the calls of a client map in a round of one's own.
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.extend.core import ClosedJaxpr
 
 from jfed._programs import _dependence
@@ -21,14 +20,13 @@ from jfed._training import _influence, _optimizer
 from jfed._training._declaration import Declaration
 from jfed.algorithms._round.round import FederatedState
 from jfed.core import Algorithm, Population, Sampler, Tree
-from jfed.experiment._workloads.clients import checksums
+from jfed.experiment._protections import own_code
 from jfed.experiment._workloads.online import Tally
 from jfed.run.rounds import sampled_round
 
 LEAK = "its model or its server reads the clients' data without the DP noise"
 
 _KEY = 3  # its place among the inputs of a round
-_FEWEST_ROWS = 8  # distinct ones of a constant, so that zeros or a small one-hot matrix are not taken for examples
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,15 +54,20 @@ class Flows:
         Returns:
           False only if the traced program shows that they do not.
         """
+        labels = _influence.private_labels(self.program.jaxpr, noise)
         # Sizes may decide what only counts costs, such as a clock.
-        by_sizes = self._reached(noise, examples=False, rows=True)[: self.at_server] if hides_sizes else []
-        return any(self._reached(noise, examples=True, rows=False)) or any(by_sizes)
+        by_sizes = self._reached(labels, examples=False, rows=True)[: self.at_server] if hides_sizes else []
+        return any(self._reached(labels, examples=True, rows=False)) or any(by_sizes)
 
-    def _reached(self, noise: str | None, *, examples: bool, rows: bool) -> list[bool]:
-        """Which results after the state depend on the private inputs, in any round."""
+    def read_examples_outside_steps(self) -> bool:
+        """Whether what a work of DP-SGD reads of the examples in its `start` or `finish` may reach the server."""
+        return any(self._reached({_influence.OUTSIDE_STEPS: True}, examples=False, rows=False))
+
+    def _reached(self, labels: dict[str, bool], *, examples: bool, rows: bool) -> list[bool]:
+        """Which results after the state depend on the private inputs or on labelled values, in any round."""
         are_private = examples, rows, False, False
         of_data = [flag for flag, count in zip(are_private, self.inputs[1:], strict=True) for _ in range(count)]
-        of_state, labels = [False] * self.inputs[0], _influence.private_labels(self.program.jaxpr, noise)
+        of_state = [False] * self.inputs[0]
         while True:
             results = _dependence.dependent(self.program.jaxpr, of_state + of_data, labels)
             further = [was or now for was, now in zip(of_state, results, strict=False)]
@@ -133,15 +136,7 @@ def fault_of_wrapper(flows: Flows, declaration: Declaration) -> str:
 
 def holds_examples(flows: Flows, population: Population) -> bool:
     """Whether a constant of a round consists mostly of the clients' inputs, as when a function closes over them."""
-    inputs = population.examples.get("x") if isinstance(population.examples, Mapping) else None
-    if not isinstance(inputs, np.ndarray | jax.Array):
-        return False
-    constants = _dependence.constants(flows.program)
-    for array in (x for x in constants if np.ndim(x) == inputs.ndim and np.shape(x)[1:] == inputs.shape[1:]):
-        rows = np.unique(checksums(np.asarray(array, inputs.dtype)))
-        if len(rows) >= _FEWEST_ROWS and np.isin(rows, checksums(np.asarray(inputs))).mean() > 0.5:
-            return True
-    return False
+    return own_code.are_examples(_dependence.constants(flows.program), population.examples)
 
 
 def _without_clients(node: Any) -> Any:

@@ -3,15 +3,14 @@
 import functools
 from pathlib import Path
 
-import jax
 import numpy as np
 
-from jfed import privacy
+from jfed import messages, privacy
 from jfed._storage import _files
 from jfed._training import _declaration, _influence
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data.source import Source
-from jfed.experiment._protections import flows
+from jfed.experiment._protections import flows, unchecked
 from jfed.experiment._workloads.clients import with_one_example
 from jfed.privacy._by_size import Accounts
 from jfed.privacy.budgets import default_delta
@@ -30,9 +29,9 @@ class Spending:
     def __init__(self, algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree):
         """Begins with nothing spent; `params` is the initial model."""
         self._guarantee, self._sampler, self._size = _declaration.of(algorithm).guarantee, sampler, population.size
-        self._check = functools.cache(functools.partial(_check_wrapper, algorithm, sampler, population, params))
+        self._has_epsilon = functools.cache(functools.partial(_has_epsilon, algorithm, sampler, population, params))
         if _influence.has_noise(_declaration.of(algorithm)):  # else only its metrics may show noise
-            self._check()
+            self._has_epsilon()
         of_clients = self._guarantee and self._guarantee.of_clients
         self._accounts = of_clients if isinstance(of_clients, Accounts) else None
         self.saved = {} if self._accounts is None else {"releases": np.zeros(self._size.shape, np.int64)}
@@ -45,9 +44,8 @@ class Spending:
         if guarantee is not None and guarantee.spent is not None:
             return {"epsilon": guarantee.spent(moment.round, np.asarray(self._size))}
         noise, clients = float(np.min(moment.metrics.get("noise", 0.0))), self._size.shape[0]
-        if not noise or getattr(sampler, "rate", None) is None:
+        if not noise or getattr(sampler, "rate", None) is None or not self._has_epsilon():
             return {}
-        self._check()
         delta = default_delta(clients) if guarantee is None else guarantee.delta
         spent = privacy.epsilon(noise=noise, rate=sampler, rounds=moment.round, delta=delta, clients=clients)
         return {"epsilon": spent} | ({"delta": delta} if guarantee is None else {})
@@ -84,16 +82,21 @@ class Spending:
         return spent
 
 
-def _check_wrapper(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> None:
-    """Refuses a user's round whose metric "noise" does not tell its privacy, as when it adds that noise twice."""
+def _has_epsilon(algorithm: Algorithm, sampler: Sampler, population: Population | Source, params: Tree) -> bool:
+    """Whether the metric "noise" tells a method's privacy; refuses a round that adds it twice, or voids a guarantee."""
     declaration = _declaration.of(algorithm)
-    if declaration.round_by == "jfed" or declaration.in_python:
-        return
+    guarantee, is_wrapper = declaration.guarantee, declaration.round_by != "jfed" and not declaration.in_python
+    is_by_noise = getattr(sampler, "rate", None) is not None and (guarantee is None or guarantee.spent is None)
+    if not (is_wrapper or is_by_noise):
+        return True
     clients = with_one_example(population) if isinstance(population, Source) else population
-    try:
-        traced = flows.traced(algorithm, sampler, clients, params)
-    except jax.errors.JAXTypeError:  # its `init` reads the values of the model
-        state = algorithm.init(params)
-        traced = flows.traced(algorithm._replace(init=lambda _: state), sampler, clients, params)
-    if fault := flows.fault_of_wrapper(traced, declaration):
-        raise ValueError(f"record(algorithm): no epsilon would hold, since {fault}.")
+    if is_wrapper:
+        traced = flows.traced(unchecked.traceable(algorithm, params), sampler, clients, params)
+        if fault := flows.fault_of_wrapper(traced, declaration):
+            raise ValueError(f"record(algorithm): no epsilon would hold, since {fault}.")
+    reason = unchecked.reason(algorithm, sampler, clients, params) if is_by_noise else ""
+    if reason and guarantee is not None:
+        raise ValueError(f"record(algorithm): no epsilon would hold, since {reason}.")
+    if reason:
+        messages.note(f"The rows of {declaration.name} have no epsilon, since {reason}.")
+    return not reason
