@@ -150,6 +150,7 @@ class Made:
     summed_as: Summation | None
     calls: tuple[Call, ...] = ()  # the outermost first; they return only after the round is made
     remote: Any = None  # of a round in Python, what tells nodes its exchanges
+    server_reads_memory: bool = False  # so the states of clients travel, and stay at the server
 
 
 @dataclasses.dataclass(frozen=True)
@@ -258,7 +259,8 @@ class Declared(Algorithm):
         replaced, declaration = super()._replace(**changes), of(self)
         if replaced.round is not self.round:
             declaration = _own(replaced.round) or _inherited(declaration, replaced.round)
-        return _holding(replaced, _with_test_of(self, replaced, declaration))  # type: ignore[return-value]
+        checked = replaced if replaced.personal is self.personal else checking_personal(replaced, declaration)
+        return _holding(checked, _with_test_of(self, replaced, declaration))  # type: ignore[return-value]
 
     __replace__ = _replace
 
@@ -296,6 +298,14 @@ def changed(algorithm: Algorithm, **fields: Any) -> Algorithm:
     return _holding(algorithm, declaration) if _own(algorithm.round) is None else marked(algorithm, declaration)
 
 
+def checking_personal(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
+    """Lets the new `personal` of a deployed method refuse the models that only its nodes can make."""
+    nodes = declaration.nodes
+    if algorithm.personal is None or nodes is None or nodes.session is None or nodes.made is None:
+        return algorithm
+    return Algorithm(*algorithm)._replace(personal=nodes.session.checked(algorithm.personal, nodes.made))
+
+
 def needing_all(algorithm: Algorithm) -> Algorithm:
     """Declares that a method, which the caller has just made, is wrong if a client misses a round."""
     return changed(algorithm, needs_all=True)
@@ -309,6 +319,8 @@ def with_guarantee(algorithm: Algorithm, guarantee: Guarantee) -> Algorithm:
 def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algorithm:
     """Replaces the `round` of a method by one of jfed's that calls it once, and other functions too."""
     replaced = Algorithm(*algorithm)._replace(round=round, **functions)
+    if algorithm.personal is None:  # else the new function calls one that is checked
+        replaced = checking_personal(replaced, of(algorithm))
     return marked(replaced, _with_test_of(algorithm, replaced, of(algorithm)))
 
 

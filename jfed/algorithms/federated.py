@@ -21,7 +21,7 @@ from jfed._cpu import _cores
 from jfed._training import _declaration, _optimizer
 from jfed.aggregate._rows import traits
 from jfed.algorithms._round import encoded
-from jfed.algorithms._round.client import ClientSide
+from jfed.algorithms._round.client import ClientSide, ReadByServer
 from jfed.algorithms._round.combination import Combination, Mean
 from jfed.algorithms._round.round import FederatedState, Parts, first_state, one_round
 from jfed.algorithms._round.stacked import Aggregated
@@ -123,7 +123,8 @@ def federated(
     nodes = _marks.of(client_map).nodes
     combination = _combination(aggregator, summed_as, normalise_by, reaches_nodes=nodes is not None)
     if nodes is not None:
-        nodes = nodes._replace(made=_declaration.Made(work, uplink, summed_as))
+        made = _declaration.Made(work, uplink, summed_as, server_reads_memory=isinstance(memory, ReadByServer))
+        nodes = nodes._replace(made=made)
     if uplink is not None:
         uplink = _optimizer.transform_of("federated", "uplink", uplink)
         uplink = uplink if summed_as is None else encoded.uplink_for(summed_as, uplink)

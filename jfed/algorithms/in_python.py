@@ -246,7 +246,7 @@ def with_server(
     )
     tests_itself = functools.partial(own_tests.of_clients, method) if test else None
     declaration = dataclasses.replace(declaration, is_eager=client is not None, tests_itself=tests_itself)
-    return _declaration.marked(algorithm, declaration)
+    return _declaration.marked(_declaration.checking_personal(algorithm, declaration), declaration)
 
 
 def _round(

@@ -27,6 +27,7 @@ class Asker:
     Attributes:
       columns: those that a node has reported first, which stand for the server's if it has none.
       needs_all: whether the transport declares that no round may go on without a node that it has asked.
+      is_study: whether it is that of a study.
       passed_over: for each client, the times that a round of this run has gone on without its node.
       summed: for each node, the `Report.summed` of its last answer.
     """
@@ -41,6 +42,7 @@ class Asker:
         self._rests = collections.Counter[int]()  # rounds until it is asked again
         self.passed_over, self.summed = collections.Counter[int](), dict[int, Sequence[int]]()
         self.needs_all: bool = getattr(nodes, "needs_all", False)
+        self.is_study: bool = getattr(nodes, "is_study", False)
         self._heard = set[tuple[int, str]]()
 
     def begin(self) -> None:

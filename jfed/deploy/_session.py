@@ -8,10 +8,13 @@ Notation: N clients.
 
 import collections
 import secrets
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import numpy as np
 
+from jfed._training._declaration import Made
+from jfed.core import Tree
+from jfed.deploy import _personal
 from jfed.deploy._asking import Asker
 from jfed.deploy._notes import Offer
 from jfed.deploy._request import PER_ROUND
@@ -91,6 +94,18 @@ class Session:
         saved = self._saved.get(client, 0)
         offer = Offer(run=self.run, saved=saved, start=self._start, origin=self._start or self._origin)
         return offer._replace(exchange=self._exchange, uplink=self._uplink)
+
+    def checked(self, personal: Callable, made: Made) -> Callable:
+        """A method's `personal` at this server. That of a study only traces it, to learn what its sites need."""
+        return personal if self.asker.is_study else _personal.at_server(personal, made)
+
+    def lacks(self, personal: Callable, state: Tree) -> bool:
+        """Whether such a function refuses the models of a state."""
+        try:
+            personal(state, 0)
+        except _personal.AtNodes:
+            return True
+        return False
 
     def _begin(self, t: int, number: int) -> None:
         if not (self._is_restored and t):

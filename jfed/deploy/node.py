@@ -17,7 +17,7 @@ from jfed._gpu import compiler
 from jfed._programs import _frozen
 from jfed._training import _columns, _secrets
 from jfed.core import Cohort, Shared, Tree
-from jfed.deploy import _agreement, _declared, _in_python, _masking, _memory, _notes, _terms, _works
+from jfed.deploy import _agreement, _declared, _in_python, _masking, _memory, _notes, _personal, _terms, _works
 from jfed.deploy._request import PER_ROUND, Request, misfit
 from jfed.deploy._terms import who_is
 from jfed.deploy._works import KEPT, Asked, Make, asked, finished, flat, own, restored, shapes, tell, travelling
@@ -117,6 +117,7 @@ class Node:
         self._examples = jax.tree.map(jnp.asarray, examples)
         with _notes.own_doubts() as doubts:
             self._works, self._first, remote = _works.built(make, params, self._examples, client, self.rows)
+        self._make = make
         made = [] if remote is None else [_declared.of(remote.method.nodes.made)]
         self._terms = self._terms.with_budget_of([*made, *(one.declared for one in self._works.values())])
         self._in_python = None if remote is None else _in_python.Exchanges(remote, params, self._terms)
@@ -155,6 +156,15 @@ class Node:
                 f"in this run; {_memory.ANEW}."
             ) from None
         self._memory = memory._replace(spent=max(self._memory.spent, memory.spent))
+
+    def personal(self, state: Tree) -> Tree:
+        """The personal model of this client, from its own state after its last answer and the server's `state`."""
+        personal = self._make(client_map=clients.lanes(1)).personal
+        if personal is None:
+            raise ValueError(
+                f"{who_is(self)}: its method has no personal models. Use the global model, method.params(state)."
+            )
+        return personal(_personal.with_kept(state, self.client, self._kept()), self.client)
 
     def alike(self, examples: Tree, *, client: int, rows: int | None = None, name: str | None = None) -> "Node":
         """A node of another client that runs the same compiled program, if its leaves have as many rows.

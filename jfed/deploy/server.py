@@ -54,8 +54,9 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
 
     The server samples, averages and evaluates as in a simulation, with the same keys, so a deployed run gives the model
     of the simulated one. Messages travel as the uplink makes them. The memory of a client stays at its node, and so do
-    personal models: the server has their first values only. Sample from `deploy.population`, or from a population of
-    all nodes' rows in the order of their clients: with any other, the windows of `availability.sliding` are refused.
+    the personal models that need it: `method.personal` refuses these, and `Node.personal` makes them. Sample from
+    `deploy.population`, or from a population of all nodes' rows in the order of their clients: with any other, the
+    windows of `availability.sliding` are refused.
 
     A node that does not answer in time, or with arrays of other shapes, weighs nothing in this round, and is named on
     stderr. It is False in the metric `"answered"`, [C], and its steps do not count. `"traffic"` has the uploads that
@@ -309,6 +310,10 @@ class Here:
     def __init__(self, nodes: Sequence[Node]):
         """Takes nodes of different clients."""
         self._nodes = {node.client: node for node in nodes}
+
+    def node(self, client: int) -> Node:
+        """The node of a client."""
+        return self._nodes[client]
 
     def rows(self) -> dict[int, int]:
         """The number of examples of each node."""

@@ -507,4 +507,25 @@ FAULTS = [
         "_FEWEST = 2",
         "tests/deploy/test_waiting.py -k three_nodes",
     ),
+    Fault(
+        "personal: a server returns the initial states of its nodes",
+        "jfed/deploy/_personal.py",
+        "if _needs_node(personal, made, state, i):",
+        "if False:",
+        "tests/deploy/test_personal.py -k only_at_its_node",
+    ),
+    Fault(
+        "personal: a node makes its model without its own state",
+        "jfed/deploy/node.py",
+        "_personal.with_kept(state, self.client, self._kept())",
+        "state",
+        "tests/deploy/test_personal.py -k only_at_its_node",
+    ),
+    Fault(
+        "personal: a server refuses the models that it can make",
+        "jfed/deploy/_personal.py",
+        "set() if made.server_reads_memory else ",
+        "",
+        "tests/deploy/test_personal.py -k can_make",
+    ),
 ]

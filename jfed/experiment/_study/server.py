@@ -43,10 +43,12 @@ class Sites:
       names: of clients 0, 1, ...
       client_map: lets the sites train.
       needs_all: tells `deploy.over` that no round goes on without a site that it has asked.
+      is_study: tells it that the sites make the personal models, which the server only traces.
     """
 
     agreement: Agreement
     needs_all = True
+    is_study = True
 
     def __init__(
         self,

@@ -21,7 +21,7 @@ from jfed.algorithms import FederatedState
 from jfed.algorithms._python._method import SENT_MODEL
 from jfed.algorithms.in_python import PythonState
 from jfed.core import Algorithm, Tree
-from jfed.deploy import _works
+from jfed.deploy import _personal, _works
 from jfed.run.client_state import of_clients
 
 
@@ -92,9 +92,7 @@ def at_site(first: Tree, places: Sequence[int], arrays: Sequence[np.ndarray], cl
     def with_kept(node: Any) -> Any:
         if isinstance(node, PythonState) and len(arrays) > len(places):
             return _in_python(node, _snapshots.from_bytes(np.asarray(arrays[-1])).value, {client: kept["memory"]})
-        if not isinstance(node, FederatedState):
-            return node
-        return node._replace(**{name: jax.tree.map(with_own_row, getattr(node, name), x) for name, x in kept.items()})
+        return _personal.with_kept(node, client, kept) if isinstance(node, FederatedState) else node
 
     state = jax.tree.unflatten(structure, leaves)
     return jax.tree.map(with_kept, state, is_leaf=lambda node: isinstance(node, FederatedState | PythonState))

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from jfed import messages, report
 from jfed._distributed import _processes
-from jfed.core import Population, Tree
+from jfed._training import _declaration
+from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import kept
 from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment._workloads.data import encoding
@@ -120,8 +121,17 @@ class Keeper:
         cell, sites = self._cell, self._cell.workload.sites
         if sites is not None and parts.algorithm.personal is not None:
             sites.keep_personal(parts.algorithm, state)
-        clients = None if self._models.of_clients and sites is None else 0  # sites have their own
+        has_clients = self._models.of_clients and sites is None and not _lacks_personal(parts.algorithm, state)
+        clients = None if has_clients else 0  # sites and nodes have their own
         apart = "secret" in cell.probes
         kept.write(self._run.folder, parts, cell.declared, state, self._population, clients=clients, apart=apart)
         kept.write_blueprint(self._run.folder, self._cell.blueprint)
         encoding.write(self._run.folder, self._cell.workload.encoding)
+
+
+def _lacks_personal(algorithm: Algorithm, state: Tree) -> bool:
+    """Whether a deployed method has personal models that only its nodes can make."""
+    nodes = _declaration.of(algorithm).nodes
+    if algorithm.personal is None or nodes is None or nodes.session is None:
+        return False
+    return nodes.session.lacks(algorithm.personal, state)
