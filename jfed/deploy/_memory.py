@@ -1,7 +1,8 @@
 """What a node remembers: its client state after recent answers, what it has spent, its last noisy update and its sums.
 
 As arrays it is the numbers of its states, these states, and `Spent` if anything is, which is all that earlier versions
-saved; then its secure sums if it has any, the arrays of the last update, and a trailer with a checksum.
+saved; then its secure sums if it has any, the checksum of its rows, the arrays of the last update, and a trailer with a
+checksum of all this.
 """
 
 import hashlib
@@ -24,6 +25,7 @@ _SUMS = 256
 
 _TAG = 0x6A666565  # begins the trailer
 _OF_SUMS = b"jfed sums"  # begins their JSON
+_OF_ROWS = b"jfed rows"  # begins their checksum
 ANEW = "otherwise begin a new run without it, in which the node's client state and any privacy budget start anew"
 
 
@@ -43,6 +45,16 @@ class Memory(NamedTuple):
     run: int = 0  # see `Offer`
     last: Update | None = None  # it is sent again if the server repeats its request, which then costs no privacy
     sums: Mapping[int, list[int]] = {}  # the nodes of those that it has helped to decrypt, by `digest_of_round`
+    rows: int = 0  # the `digest_of_rows` on which it has last trained; 0 if that is not known
+
+    def had_other_rows(self, rows: int, request: Request, offer: Offer) -> bool:
+        """Whether a request continues a run for which the node has trained on other rows than those of this digest."""
+        is_continued = request.used != 0 and (offer.run in (0, self.run) or not self.run)
+        return is_continued and self.rows not in (0, rows)
+
+    def with_rows(self, rows: int) -> "Memory":
+        """The memory of a node that trains on the rows of this digest; it repeats no update of other rows."""
+        return self._replace(rows=rows, last=self.last if self.rows in (0, rows) else None)
 
     def before(self, request: Request, offer: Offer, first: list[np.ndarray], *, has_budget: bool) -> "Memory":
         """The memory up to the last answer that the server has used.
@@ -93,6 +105,7 @@ class Memory(NamedTuple):
         arrays = [np.array([number for number, _ in self.states]), *(x for _, one in self.states for x in one)]
         arrays += [self.spent.as_array()] if self.spent.updates else []
         arrays += [np.frombuffer(_OF_SUMS + json.dumps([*self.sums.items()]).encode(), np.uint8)] if self.sums else []
+        arrays += [np.frombuffer(_OF_ROWS + str(self.rows).encode(), np.uint8)] if self.rows else []
         last = self.last or Update(0, [], [])
         arrays += [*last.sent, *last.state]
         fields = np.array([_TAG, self.run, last.request, len(last.sent), len(last.state)], np.int64)
@@ -112,7 +125,9 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool =
             raise ValueError("is damaged")
         arrays, update = arrays[: len(arrays) - sent - state], arrays[len(arrays) - sent - state :]
         last = Update(request, update[:sent], update[sent:]) if request else None
-    sums = {}
+    sums, rows = {}, 0
+    if arrays and (text := arrays[-1].tobytes()).startswith(_OF_ROWS):
+        arrays, rows = arrays[:-1], int(text.removeprefix(_OF_ROWS))
     if arrays and (text := arrays[-1].tobytes()).startswith(_OF_SUMS):
         arrays, sums = arrays[:-1], dict(json.loads(text.removeprefix(_OF_SUMS)))
     if not arrays:
@@ -126,7 +141,7 @@ def read(arrays: Sequence[np.ndarray], first: list[np.ndarray], *, grows: bool =
     if stored != expected * len(numbers):
         raise ValueError("is of another method or model than this node's")
     states = [(int(number), arrays[1 + i * count : 1 + (i + 1) * count]) for i, number in enumerate(numbers)]
-    return Memory(states, spent, run, last, sums)
+    return Memory(states, spent, run, last, sums, rows)
 
 
 def digest(request: Request, offer: Offer) -> int:
@@ -137,6 +152,12 @@ def digest(request: Request, offer: Offer) -> int:
 def digest_of_round(request: Request, offer: Offer | None, shared: Sequence[np.ndarray]) -> int:
     """The same for a round, by the arrays that all nodes get; two runs may begin with the same ones."""
     return _digest(f"{request.number} {offer.origin if offer and not request.round else 0}", shared)
+
+
+def digest_of_rows(leaves: Sequence[np.ndarray]) -> int:
+    """The same for examples, leaves [n, ...], in any order of their rows. It could identify them, and never travels."""
+    each = np.array([_checksum(row) for row in zip(*leaves, strict=True)], np.uint32)
+    return _digest("", [np.sort(each)])
 
 
 def _digest(text: str, arrays: Sequence[np.ndarray]) -> int:

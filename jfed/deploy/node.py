@@ -49,7 +49,8 @@ class Node:
     What the method keeps for this client, such as SCAFFOLD's control variate or the error of a compressor, never leaves
     the node. It changes only when the server has used the node's answer, and starts anew with a new run. If a server
     resumes a run some rounds back, so does the memory: to the last checkpoint of `experiment.record`, or by up to three
-    answers. A node that lacks the memory on which its server relies refuses to train.
+    answers. A node that lacks the memory on which its server relies refuses to train, and so does one that has
+    restarted with other examples within a run.
 
     The node compares the server's method, settings and noise with its own, and the names of columns and classes if its
     examples are those of `data.read_table`. Of categories and classes it sends only a checksum, and of its warnings
@@ -83,6 +84,7 @@ class Node:
         budget: Mechanism | int | None = None,
         simulated_noise: bool = False,
         name: str | None = None,
+        accept_changes: bool = False,
     ):
         """Builds the method, as at the server.
 
@@ -101,9 +103,13 @@ class Node:
           simulated_noise: for tests, True draws noise from the server's key as a simulation does, which protects
             nothing. The server's `over` must have it too.
           name: what messages call this node; by default its number.
+          accept_changes: whether to continue a run in which this node has trained on as many other examples.
         """
         _validate.whole_number("Node", "client", client, "give this node's client number, counting from 0")
-        _validate.flags("Node", check_frozen=check_frozen, simulated_noise=simulated_noise)
+        _validate.flags(
+            "Node", check_frozen=check_frozen, simulated_noise=simulated_noise, accept_changes=accept_changes
+        )
+        self._accepts_changes = accept_changes
         self._terms = _terms.of(fewest, budget, simulated_noise)
         sizes = {np.shape(x)[0] for x in jax.tree.leaves(examples)}
         if len(sizes) != 1 or 0 in sizes:
@@ -138,6 +144,7 @@ class Node:
         self._terms.check_noise(who_is(self), self.rows, self._works.values())
         self._memory: _memory.Memory = _memory.Memory([(0, self._first)])
         self._waiting: _Waiting | None = None
+        self._digest = _memory.digest_of_rows([np.asarray(x)[: self.rows] for x in jax.tree.leaves(self._examples)])
         self._columns = _notes.without_words(_columns.of(examples))
         self._doubts: list[messages.Doubt] = [*messages.doubts_of(examples), *self._doubts_of_method]
 
@@ -287,11 +294,16 @@ class Node:
         return self._by_size[size]
 
     def _memory_before(self, request: Request, offer: _notes.Offer) -> _memory.Memory:
-        """The memory up to the last answer that the server has used; refuses if it is lost."""
+        """The memory up to the last answer that the server has used; refuses if it is lost, or of other rows."""
+        if self._memory.had_other_rows(self._digest, request, offer) and not self._accepts_changes:
+            raise ValueError(
+                f"{who_is(self)}: the server continues a run in which this node has trained on other examples than it "
+                "has now. Restore those examples, or give Node(accept_changes=True) to go on with the new ones."
+            )
         has_budget = self._terms.updates is not None
         try:
             # A round in Python also has answers that cost nothing, so its client state stands for the account.
-            return self._memory.before(request, offer, self._first, has_budget=has_budget and self._in_python is None)
+            memory = self._memory.before(request, offer, self._first, has_budget=has_budget and self._in_python is None)
         except LookupError as error:
             what = "what it has spent of its privacy budget" if has_budget else "its client state"
             raise ValueError(
@@ -299,6 +311,7 @@ class Node:
                 "after that round. Restart the node with the memory= file that it used in this run (for `jfed site`, "
                 "the same --out), or begin a new run."
             ) from None
+        return memory.with_rows(self._digest)
 
     def _updated(self, one: _works.Own, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
         """Trains, and returns the message and the next client state."""

@@ -8,7 +8,7 @@ import pytest
 from deploy.linear import KEY, PARAMS, ROWS, SAMPLER, UPDATES, WORK, Watched, fedavg
 
 from jfed import checkpoint, deploy, experiment, messages, privacy, report
-from jfed.deploy import _memory, _notes, _terms
+from jfed.deploy import _memory, _notes, _terms, processes
 from jfed.deploy._request import PER_ROUND
 
 FIRST = [np.zeros(1)]
@@ -69,6 +69,33 @@ def with_budget():
 def recorded(folder, make, nodes, **options):
     method, sizes = make(client_map=deploy.over(nodes)), deploy.population(nodes, ROWS[0])
     return experiment.record(report.open_run(folder, {}, resume=True), method, SAMPLER, sizes, PARAMS, KEY, **options)
+
+
+def test_a_node_that_restarts_with_other_rows_continues_a_run_only_if_that_is_accepted(tmp_path):
+    first = deploy.Node(fedavg(), PARAMS, ROWS[0], client=0)
+    list(recorded(tmp_path / "run", fedavg(), deploy.Here([first]), rounds=1))
+    processes.save(first, tmp_path / "memory")
+
+    def restarted(node, folder, rounds):
+        processes.remember(node, tmp_path / "memory")
+        *_, (row, _) = recorded(tmp_path / folder, fedavg(), deploy.Here([node]), rounds=rounds)
+        return row["round"]
+
+    with pytest.raises(ValueError, match=r"has trained on other examples.*Node\(accept_changes=True\)"):
+        restarted(first.alike(ROWS[1], client=0), "run", rounds=2)
+    assert restarted(first.alike(ROWS[1], client=0), "a new run", rounds=2) == 2
+    assert restarted(first.alike(ROWS[0][::-1], client=0), "run", rounds=2) == 2
+    accepting = deploy.Node(fedavg(), PARAMS, ROWS[1], client=0, accept_changes=True)
+    assert restarted(accepting, "run", rounds=3) == 3
+    processes.save(accepting, tmp_path / "memory")
+    assert restarted(first.alike(ROWS[1], client=0), "run", rounds=4) == 4
+
+
+def test_a_memory_without_a_checksum_of_rows_fits_any():
+    memory = _memory.read(after(2).as_arrays(), FIRST)
+    assert not memory.had_other_rows(5, request(2, 1), _notes.Offer()) and memory.with_rows(5).last is not None
+    noted = _memory.read(memory.with_rows(5).as_arrays(), FIRST)
+    assert noted.had_other_rows(6, request(2, 1), _notes.Offer()) and noted.with_rows(6).last is None
 
 
 def test_a_round_that_a_restarted_server_repeats_gets_the_same_update_and_costs_nothing(tmp_path):

@@ -489,8 +489,8 @@ FAULTS = [
     Fault(
         "secure sums: a node forgets its sums when it restarts",
         "jfed/deploy/_memory.py",
-        "spent, run, last, sums)",
-        "spent, run, last)",
+        "spent, run, last, sums, rows)",
+        "spent, run, last, {}, rows)",
         "tests/deploy/test_waiting.py -k server_that_restarts",
     ),
     Fault(
@@ -527,5 +527,19 @@ FAULTS = [
         "set() if made.server_reads_memory else ",
         "",
         "tests/deploy/test_personal.py -k can_make",
+    ),
+    Fault(
+        "restart: a node does not notice other rows",
+        "jfed/deploy/node.py",
+        "return memory.with_rows(self._digest)",
+        "return memory",
+        "tests/deploy/test_restarts.py -k restarts_with_other_rows",
+    ),
+    Fault(
+        "restart: a new run refuses other rows",
+        "jfed/deploy/_memory.py",
+        "request.used != 0 and (offer.run in (0, self.run) or not self.run)",
+        "True",
+        "tests/deploy/test_restarts.py -k restarts_with_other_rows",
     ),
 ]
