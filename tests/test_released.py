@@ -346,6 +346,17 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
 
 
 @pytest.mark.parametrize("release", RELEASES[6:])
+def test_a_released_secure_sum_accepts_another_rate_but_no_other_size_of_the_model(compared):
+    folder = compared[0] / "secure_grid_killed"
+    before = {path: path.read_bytes() for path in folder.rglob("config.json")}
+    with pytest.raises(ValueError, match=r"has changed \(model was .* were trained. To train it anew"):
+        comparisons.compare(folder, model="mlp:4", accept_changes=True)
+    assert {path: path.read_bytes() for path in before} == before
+    with pytest.raises(ValueError, match="learning_rate was .*--accept-changes"):
+        comparisons.compare(folder, learning_rate=0.02)
+
+
+@pytest.mark.parametrize("release", RELEASES[6:])
 def test_a_released_run_goes_on_with_its_secret_key(compared):
     folder, ends = compared
     with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):

@@ -56,6 +56,15 @@ class _Ranges:
         return cls(*children)
 
 
+def _without_doublings(state: Tree) -> Tree:
+    """A method's state without the part that a checkpoint of a secure sum may lack."""
+
+    def is_ranges(node: Any) -> bool:
+        return isinstance(node, _Ranges)
+
+    return jax.tree.map(lambda node: node.of_grid if is_ranges(node) else node, state, is_leaf=is_ranges)
+
+
 @_origins.recorded
 def secure_aggregation(*, fewest: int = 3, largest: float = 10.0, masks: bool = True) -> Summation:
     """Sums messages under masks, without undoing the compression of the uplink.

@@ -283,4 +283,18 @@ FAULTS = [
         " or not has",
         "tests/test_python_versions.py -k a_private_run",
     ),
+    Fault(
+        "shapes: a released secure sum accepts any model",
+        "jfed/experiment/folder/_changes.py",
+        "return old.saved == new.saved",
+        "return True",
+        "tests/test_released.py -k no_other_size_of_the_model",
+    ),
+    Fault(
+        "shapes: a released secure sum accepts no change",
+        "jfed/experiment/training/_checks.py",
+        "_without_doublings(state))",
+        "state)",
+        "tests/test_released.py -k no_other_size_of_the_model",
+    ),
 ]

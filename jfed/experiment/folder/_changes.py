@@ -169,8 +169,6 @@ def _unverified_closures(cell: Cell, stored: Description, current: Description) 
 
 def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
     """Of a packed state, earlier folders know only the packing; restoring their checkpoint then checks the shapes."""
-    if _revisions.WIDENING in new.revisions.keys() - old.revisions.keys():
-        return True
     if old.saved:
         return old.saved == new.saved
     return old.state in ("", new.state) or new.saved not in ("", new.state)

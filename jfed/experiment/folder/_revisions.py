@@ -159,9 +159,6 @@ STAGES = "declare.before_test"
 INHERITED = "declare.method"
 """Marks the runs whose results follow what their method inherits; `_released/_wrappers` continues the others."""
 
-WIDENING = "privacy.secure_aggregation"
-"""Marks the runs whose secure sum has its range in the state. It has no row, since other checkpoints fit too."""
-
 REVISIONS = (
     Revision(_OF_ALL, 7, "has a default delta of at most 1e-5", _has_smaller_delta, voids_epsilon=True),
     Revision(
@@ -246,7 +243,6 @@ def of(cell: Cell, used: Set[str]) -> dict[str, list[int]]:
     numbers: dict[str, list[int]] = {HEAD: [2]} if of_the_head(cell) else {}
     numbers |= {STAGES: [2]} if cell.after_rounds else {}
     numbers |= {INHERITED: [2]} if cell.as_written is not None else {}
-    numbers |= {WIDENING: [2]} if WIDENING in used else {}
     for row in REVISIONS:
         names = sorted({*used, _OF_ALL} & {*row.functions.split()})
         for name in names if names and row.applies(cell, used) else ():

@@ -31,6 +31,7 @@ from jfed.experiment.cell import Cell, Made, evaluates_on_host, initial
 from jfed.experiment.folder import _model, _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON
 from jfed.experiment.training import _floats, _leaks, _own_compressors, _padding, _sharing
+from jfed.privacy.secure import _without_doublings
 from jfed.report import _columns
 from jfed.report._orders import base_of
 from jfed.run import client_state
@@ -174,7 +175,7 @@ def check_columns(asked: Sequence[str], cells: Sequence[Cell], traces: Iterable[
 
 
 def _shapes(state: Tree) -> str:
-    return _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(state)])
+    return _described.checksum([(x.shape, str(x.dtype)) for x in jax.tree.leaves(_without_doublings(state))])
 
 
 def is_spread(cell: Cell) -> bool:
