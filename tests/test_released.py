@@ -18,7 +18,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, paper, runs, stored, tables, wrappers
+from released import adapter, comparisons, paper, runs, scaled, stored, tables, wrappers
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
@@ -480,6 +480,21 @@ def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(
     comparisons.compare(compared[0] / "forget", methods=["fedavg"], accept_changes=True)
     with pytest.raises(ValueError, match="retrain .*leave out the clients to forget.*--accept-changes"):
         comparisons.compare(compared[0] / "forget")
+
+
+@pytest.mark.parametrize(("name", "how"), [("graph", "by graphs.standardised"), ("problem", "mean and deviation")])
+def test_a_model_whose_folder_lacks_its_scaling_loads_for_a_caller_who_scales(name, how, tmp_path):
+    shutil.unpack_archive(RELEASED / "scaled_60c406b.zip", tmp_path)
+    with pytest.raises(ValueError, match=f"does not record their scaling. Give scaled_inputs=True.*{how}"):
+        scaled.predictions(tmp_path / name)
+    expected = json.loads((tmp_path / "ends.json").read_text())[name]
+    np.testing.assert_allclose(scaled.predictions(tmp_path / name, scaled_inputs=True), expected, rtol=1e-4, atol=1e-5)
+
+
+def test_a_model_that_scales_its_inputs_is_refused_to_a_caller_who_scales_them_too(tmp_path):
+    scaled.compare(tmp_path / "problem")
+    with pytest.raises(ValueError, match="its model applies that itself"):
+        scaled.predictions(tmp_path / "problem", scaled_inputs=True)
 
 
 def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):

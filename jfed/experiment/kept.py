@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, _unread, declare, report, tree
+from jfed import _offload, _unread, _validate, declare, report, tree
 from jfed._jax.equality.arrays import fetched
 from jfed._programs import _executables
 from jfed._storage import _files, _snapshots
@@ -275,6 +275,7 @@ def load_model(
     client: int | None = None,
     model: Any = None,
     round: int | None = None,
+    scaled_inputs: bool = False,
 ) -> tuple[Any, Tree]:
     """Loads the model of a run of `run.compare`, from the round that its table reports.
 
@@ -289,6 +290,8 @@ def load_model(
         peers.
       model: the model that the comparison was given, unless it was given by name.
       round: that of the kept model, if the table has since come to report another.
+      scaled_inputs: declares that you scale the features yourself. Only a standardised or normalised graph or problem
+        in a folder of version 0.5 needs it, which does not record the scaling.
 
     Returns:
       `(model, params)`. `model.apply(params, x)` predicts as in the comparison, with its standardisation and
@@ -298,6 +301,7 @@ def load_model(
       in the order of the logits. For arrays, a label is the place of its logit; words, or labels such as -1 and 1, take
       the places in ascending order.
     """
+    _validate.flags("load_model", scaled_inputs=scaled_inputs)
     out = _files.stored(folder)
     plans = {key_of(plan): plan for plan in _folder.read_index(out)[0]}
     if (method, setting) not in plans:
@@ -312,7 +316,13 @@ def load_model(
         raise ValueError(
             f"load_model({folder}): {cell} does not say how its model is built. Resume the comparison once."
         )
-    blueprint = read_blueprint(path.parent) or _released.blueprint(stored, plans[method, setting].facts)
+    facts = plans[method, setting].facts
+    blueprint = read_blueprint(path.parent) or _released.blueprint(stored, facts, scaled_inputs=scaled_inputs)
+    if scaled_inputs and (blueprint.inputs or blueprint.features):
+        raise ValueError(
+            "load_model(scaled_inputs=True): this folder records the scaling, and its model applies that itself. Leave "
+            "out scaled_inputs, and give the model the features as you gave them to the comparison."
+        )
     loaded = _Loaded(*_loaded(path.parent, blueprint, model, client, f"load_model({method!r}, client={client})"))
     loaded.start = _Start(loaded.params, encoding.read(path.parent), blueprint.inputs is not None)
     return loaded

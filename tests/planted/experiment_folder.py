@@ -297,4 +297,18 @@ FAULTS = [
         "state)",
         "tests/test_released.py -k no_other_size_of_the_model",
     ),
+    Fault(
+        "kept: a model without its recorded scaling never loads",
+        "jfed/experiment/_released/__init__.py",
+        "if steps and not scaled_inputs:",
+        "if steps:",
+        "tests/test_released.py -k lacks_its_scaling",
+    ),
+    Fault(
+        "kept: inputs may be scaled twice",
+        "jfed/experiment/kept.py",
+        "if scaled_inputs and (blueprint.inputs or blueprint.features):",
+        "if False:",
+        "tests/test_released.py -k scales_them_too",
+    ),
 ]

@@ -85,15 +85,28 @@ def _with_stored_statistics(cell: Cell, stored: Blueprint) -> Cell:
     return cell.with_workload(workload.with_blueprint(statistics)) if statistics else cell
 
 
-def blueprint(stored: Description, facts: Mapping[str, str]) -> Blueprint:
-    """The blueprint of a cell's kept models; formats up to 3 lack the parts that only such a model needs."""
+def blueprint(stored: Description, facts: Mapping[str, str], *, scaled_inputs: bool) -> Blueprint:
+    """The blueprint of a cell's kept models; formats up to 3 lack the parts that only such a model needs.
+
+    Args:
+      stored: what the cell's folder holds.
+      facts: those of its caption.
+      scaled_inputs: whether the caller scales the features, whose moments such a folder lacks.
+
+    Returns:
+      The blueprint.
+    """
     assert stored.blueprint is not None
     if stored.format > LAST_FORMAT:
         return stored.blueprint
-    if re.search("standardised|normalised", facts.get("graph", "") + facts.get("problem", "")):
+    steps = re.findall("standardised|normalised", facts.get("graph", "") + facts.get("problem", ""))
+    if steps and not scaled_inputs:
+        how = "with the mean and deviation of all training examples"
+        if "graph" in facts:
+            how = f"by {' and then '.join(f'graphs.{step}' for step in steps)} of the graph that was trained on"
         raise ValueError(
-            "load_model: this folder is from an earlier jfed and does not record how the features were scaled. Resume "
-            "the comparison once, which records the scaling; for a graph, read the weights from the run's models.npz."
+            f"load_model: this model takes {' and '.join(steps)} features, and its folder, which is from an earlier "
+            f"jfed, does not record their scaling. Give scaled_inputs=True, and scale the features yourself {how}."
         )
     return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)
 
