@@ -18,7 +18,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, paper, runs, scaled, stored, tables, wrappers
+from released import adapter, comparisons, costs, paper, runs, scaled, stored, tables, wrappers
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
@@ -343,6 +343,31 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
     same_results(resumed(folder / name, release, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
+
+
+EXTENDED = "two_seeds objects rows attack python secure_grid strategy untrained last_stage named_server".split()
+
+
+@pytest.mark.parametrize("release", RELEASES[6:])
+@pytest.mark.parametrize("name", cases("links", further=EXTENDED))
+def test_further_rounds_leave_the_stored_rows_and_their_curves_as_they_were(name, compared):
+    folder, ends = compared
+    rows = {path: path.read_text() for path in (folder / name).rglob("metrics.jsonl")}
+    longer = comparisons.results(comparisons.compare(folder / name, rounds=5, every=1))
+    assert rows and all(path.read_text().startswith(text) for path, text in rows.items())
+    for label, cell in ends[name][0].items():
+        by_round = {column: curve for column, curve in cell["curves"].items() if len(curve[0]) == 3}
+        assert "bytes_up" in by_round
+        for column, curve in by_round.items():
+            np.testing.assert_array_equal(np.array(longer[label]["curves"][column])[:, :3], curve, err_msg=column)
+
+
+def test_further_rounds_of_a_strategy_add_todays_count_of_bytes_to_the_stored_one(tmp_path):
+    shutil.unpack_archive(RELEASED / "costs_522a9e8.zip", tmp_path)
+    ends = json.loads((tmp_path / "ends.json").read_text())
+    curves, (shown,) = costs.compare(tmp_path, rounds=3), ends["bytes_sent"]
+    assert curves["step_bytes"].tolist() != ends["step_bytes"]
+    assert curves["bytes_sent"].tolist() == [[*shown, shown[-1] + 2 * curves["step_bytes"].item()]]
 
 
 @pytest.mark.parametrize("release", RELEASES[6:])

@@ -311,4 +311,18 @@ FAULTS = [
         "if False:",
         "tests/test_released.py -k scales_them_too",
     ),
+    Fault(
+        "released: stored rounds get today's count of bytes",
+        "jfed/report/_stored_costs.py",
+        "* end.get(name, last)",
+        "* last",
+        "tests/test_released.py -k add_todays_count",
+    ),
+    Fault(
+        "released: further rounds drop the last stored row",
+        "jfed/experiment/recording.py",
+        "report.rewind(run, start)",
+        "report.rewind(run, max(start - 1, 0))",
+        "tests/test_released.py -k leave_the_stored_rows",
+    ),
 ]
