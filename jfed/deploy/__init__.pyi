@@ -20,5 +20,5 @@ __all__ = [
 
 def here(
     make: Make, params: Tree, clients: Population, *, check_frozen: Any = ..., fewest: Any = ..., budget: Any = ...,
-    simulated_noise: Any = ..., name: Any = ...,
+    simulated_noise: Any = ..., name: Any = ..., accept_changes: Any = ...,
 ) -> 'Here': ...
