@@ -18,7 +18,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, paper, runs, stored, tables, wrappers
+from released import adapter, comparisons, costs, paper, runs, scaled, stored, tables, wrappers
 from released.surface import described
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
@@ -345,6 +345,42 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
     assert before <= finished_rows(folder / name) or not same_pick
 
 
+EXTENDED = "two_seeds objects rows attack python secure_grid strategy untrained last_stage named_server".split()
+
+
+@pytest.mark.parametrize("release", RELEASES[6:])
+@pytest.mark.parametrize("name", cases("links", further=EXTENDED))
+def test_further_rounds_leave_the_stored_rows_and_their_curves_as_they_were(name, compared):
+    folder, ends = compared
+    rows = {path: path.read_text() for path in (folder / name).rglob("metrics.jsonl")}
+    longer = comparisons.results(comparisons.compare(folder / name, rounds=5, every=1))
+    assert rows and all(path.read_text().startswith(text) for path, text in rows.items())
+    for label, cell in ends[name][0].items():
+        by_round = {column: curve for column, curve in cell["curves"].items() if len(curve[0]) == 3}
+        assert "bytes_up" in by_round
+        for column, curve in by_round.items():
+            np.testing.assert_array_equal(np.array(longer[label]["curves"][column])[:, :3], curve, err_msg=column)
+
+
+def test_further_rounds_of_a_strategy_add_todays_count_of_bytes_to_the_stored_one(tmp_path):
+    shutil.unpack_archive(RELEASED / "costs_522a9e8.zip", tmp_path)
+    ends = json.loads((tmp_path / "ends.json").read_text())
+    curves, (shown,) = costs.compare(tmp_path, rounds=3), ends["bytes_sent"]
+    assert curves["step_bytes"].tolist() != ends["step_bytes"]
+    assert curves["bytes_sent"].tolist() == [[*shown, shown[-1] + 2 * curves["step_bytes"].item()]]
+
+
+@pytest.mark.parametrize("release", RELEASES[6:])
+def test_a_released_secure_sum_accepts_another_rate_but_no_other_size_of_the_model(compared):
+    folder = compared[0] / "secure_grid_killed"
+    before = {path: path.read_bytes() for path in folder.rglob("config.json")}
+    with pytest.raises(ValueError, match=r"has changed \(model was .* were trained. To train it anew"):
+        comparisons.compare(folder, model="mlp:4", accept_changes=True)
+    assert {path: path.read_bytes() for path in before} == before
+    with pytest.raises(ValueError, match="learning_rate was .*--accept-changes"):
+        comparisons.compare(folder, learning_rate=0.02)
+
+
 @pytest.mark.parametrize("release", RELEASES[6:])
 def test_a_released_run_goes_on_with_its_secret_key(compared):
     folder, ends = compared
@@ -469,6 +505,21 @@ def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(
     comparisons.compare(compared[0] / "forget", methods=["fedavg"], accept_changes=True)
     with pytest.raises(ValueError, match="retrain .*leave out the clients to forget.*--accept-changes"):
         comparisons.compare(compared[0] / "forget")
+
+
+@pytest.mark.parametrize(("name", "how"), [("graph", "by graphs.standardised"), ("problem", "mean and deviation")])
+def test_a_model_whose_folder_lacks_its_scaling_loads_for_a_caller_who_scales(name, how, tmp_path):
+    shutil.unpack_archive(RELEASED / "scaled_60c406b.zip", tmp_path)
+    with pytest.raises(ValueError, match=f"does not record their scaling. Give scaled_inputs=True.*{how}"):
+        scaled.predictions(tmp_path / name)
+    expected = json.loads((tmp_path / "ends.json").read_text())[name]
+    np.testing.assert_allclose(scaled.predictions(tmp_path / name, scaled_inputs=True), expected, rtol=1e-4, atol=1e-5)
+
+
+def test_a_model_that_scales_its_inputs_is_refused_to_a_caller_who_scales_them_too(tmp_path):
+    scaled.compare(tmp_path / "problem")
+    with pytest.raises(ValueError, match="its model applies that itself"):
+        scaled.predictions(tmp_path / "problem", scaled_inputs=True)
 
 
 def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):
