@@ -14,7 +14,7 @@ import optax
 
 from jfed import _marks, _origins, _validate, tree
 from jfed._programs._probe import influence_each_other
-from jfed._training import _linked
+from jfed._training import _linked, _whole_batches
 from jfed._training._influence import with_noise
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
@@ -111,7 +111,8 @@ def private_examples(
         def together(shared: Shared, params: Tree, examples: Tree, key: jax.Array) -> Sums:
             batch = Batch(examples, jnp.ones(jax.tree.leaves(examples)[0].shape[0], bool), key)
             given = shared if shared is not None and shared.objective is not None else None
-            sums = gradient(given, None, params, lambda ahead: batch)  # type: ignore[arg-type]
+            with _whole_batches.of(lambda: len(batch.real)):
+                sums = gradient(given, None, params, lambda ahead: batch)  # type: ignore[arg-type]
             return jax.tree.map(lambda x: x[None], sums)  # no row of it is an example's
 
         def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Callable[[int], Batch]) -> Sums:

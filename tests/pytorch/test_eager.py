@@ -153,7 +153,7 @@ def ours(work, model, learning_rate, batch_size, epochs, **options):
 
 X = RNG.normal(5, 3, (120, 3)).astype(np.float32)
 TABLE = {"x": X, "y": (X[:, 0] > 5).astype(np.int32)}
-SMALL = {"test": 0.25, "num_clients": 3, "rounds": 2, "seeds": 1, "batch_size": 100, "out": None}
+SMALL = {"test": 0.25, "num_clients": 3, "rounds": 2, "seeds": 1, "out": None}
 
 
 def table_net():
@@ -184,7 +184,9 @@ def test_the_table_names_the_options_that_a_client_ignores_and_that_it_ran_eager
     def own_rate(work, model, **options):
         return algorithms.eager(plain, work, model, **options)
 
-    result = run.compare({"fedavg": "fedavg", "ours": own_rate}, table_net, TABLE, **SMALL, learning_rate=5.0)
+    with pytest.raises(ValueError, match="the learning rate has not acted"):
+        run.compare({"ours": own_rate}, table_net, TABLE, **SMALL, learning_rate=5.0)
+    result = run.compare({"fedavg": "fedavg:learning_rate=5.0", "ours": own_rate}, table_net, TABLE, **SMALL)
     table = " ".join(result.table(columns=["accuracy", "seconds"]).split())
     assert "the learning rate has not acted" in table and "the server and the clients of ours" in table
 
