@@ -60,7 +60,7 @@ class TestData:
 
     def test_feature_skew_depends_on_the_number_of_the_client(self, page):
         clean, noisy, rotated = (data.client(one, 5)["x"] for one in (page.population, page.noisy, page.rotated))
-        assert np.var(noisy - clean) == pytest.approx(0.1 * 6 / 20, rel=0.05)
+        assert np.var(noisy - clean) == pytest.approx((0.1 * 5 / 19) ** 2, rel=0.05)
         np.testing.assert_array_equal(rotated, np.rot90(clean, 5, axes=(1, 2)))
 
     def test_arrays_become_clients_with_test_examples_of_their_own(self, page):

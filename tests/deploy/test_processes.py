@@ -121,7 +121,7 @@ class Counts(deploy.Node):
     def __init__(self, may_answer):
         self.client, self.rows, self._first, self._may_answer = 0, 1, [np.array(0)], may_answer
         self._memory, self._terms = _memory.Memory([(0, self._first)]), _terms.Terms()
-        self._in_python, self._doubts = None, []
+        self._in_python, self._doubts, self._digest = None, [], 0
 
     def _work_for(self, request, offer, size):
         work, client = core.ClientWork(*[None] * 4), core.Cohort(*request.arrays[1:])

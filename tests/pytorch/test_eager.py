@@ -153,7 +153,8 @@ def ours(work, model, learning_rate, batch_size, epochs, **options):
 
 X = RNG.normal(5, 3, (120, 3)).astype(np.float32)
 TABLE = {"x": X, "y": (X[:, 0] > 5).astype(np.int32)}
-SMALL = {"test": 0.25, "num_clients": 3, "rounds": 2, "seeds": 1, "out": None}
+OWN_BATCHES = {"test": 0.25, "num_clients": 3, "rounds": 2, "seeds": 1, "out": None}
+SMALL = OWN_BATCHES | {"batch_size": 100}
 
 
 def table_net():
@@ -185,8 +186,8 @@ def test_the_table_names_the_options_that_a_client_ignores_and_that_it_ran_eager
         return algorithms.eager(plain, work, model, **options)
 
     with pytest.raises(ValueError, match="the learning rate has not acted"):
-        run.compare({"ours": own_rate}, table_net, TABLE, **SMALL, learning_rate=5.0)
-    result = run.compare({"fedavg": "fedavg:learning_rate=5.0", "ours": own_rate}, table_net, TABLE, **SMALL)
+        run.compare({"ours": own_rate}, table_net, TABLE, **OWN_BATCHES, learning_rate=5.0)
+    result = run.compare({"fedavg": "fedavg:learning_rate=5.0", "ours": own_rate}, table_net, TABLE, **OWN_BATCHES)
     table = " ".join(result.table(columns=["accuracy", "seconds"]).split())
     assert "the learning rate has not acted" in table and "the server and the clients of ours" in table
 
@@ -227,7 +228,7 @@ def test_clients_test_themselves_on_examples_that_they_never_see_in_training():
 
         return algorithms.eager(Client, work, model, personal=personal, **options)
 
-    result = run.compare({"itself": itself, "by jfed": by_jfed}, table_net, TABLE, **SMALL)
+    result = run.compare({"itself": itself, "by jfed": by_jfed}, table_net, TABLE, **OWN_BATCHES)
     np.testing.assert_allclose(result["itself"]["accuracy"], result["by jfed"]["accuracy"], atol=1e-6)
 
 
