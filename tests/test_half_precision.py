@@ -28,7 +28,6 @@ USES = {
     "workers": lambda params: traced(
         parallel.data_parallel(problem.loss, SGD, workers=2), problem.examples_of(8), params
     ),
-    "lora": lambda params: models.lora(models.from_pair(None, problem.logits), params),
 }
 
 
@@ -36,6 +35,11 @@ USES = {
 def test_bfloat16_warns(name):
     with pytest.warns(UserWarning, match=r"rounded away.*tree.wide\(params\)"):
         USES[name](HALF)
+
+
+def test_lora_refuses_weights_that_would_round_its_updates_away():
+    with pytest.raises(ValueError, match=r"rounded away.*tree.wide\(params\)"):
+        models.lora(models.from_pair(None, problem.logits), HALF)
 
 
 @pytest.mark.slow
