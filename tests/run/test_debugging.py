@@ -152,7 +152,8 @@ def test_a_recorded_run_blames_the_server_and_not_the_clients(tmp_path):
 
 
 def test_a_recorded_run_notes_the_first_client_that_is_dropped(tmp_path, capsys):
-    recorded(algorithms.build(WORK, up=dividing, **ONE), tmp_path, rounds=2)
+    with pytest.raises(ValueError, match="a client does not count.*at client 2"):
+        recorded(algorithms.build(WORK, up=dividing, **ONE), tmp_path, rounds=2)
     assert capsys.readouterr().err.count("dropped: the first NaN or infinity is in round 1, at client 2") == 1
 
 

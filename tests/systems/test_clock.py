@@ -195,7 +195,7 @@ def test_asynchronous_methods_read_the_same_fleet():
         ("paid", "Put incentives.paying around clocked"),
     ):
         method = METHOD._replace(round=lambda *given, name=name: (given[0], noted(*given)[1] | {name: 1.0}))
-        with pytest.warns(UserWarning, match=message) if name == "paid" else pytest.raises(ValueError, match=message):
+        with pytest.raises(ValueError, match=message):
             clocked = systems.clocked(method, fleet, batch_size=4)
             jax.eval_shape(clocked.round, clocked.init(problem.PARAMS), cohort, KEY)
 
