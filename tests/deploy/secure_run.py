@@ -83,5 +83,6 @@ if __name__ == "__main__":
     if role == "server":
         serve()
     else:
-        node = Mortal(make, linear.PARAMS, linear.ROWS[role], client=role, fewest=6)
+        of_runs = {"budget": rounds * len(runs)} if budget else {}
+        node = Mortal(make, linear.PARAMS, linear.ROWS[role], client=role, fewest=6, **of_runs)
         deploy.run_node(node, address, authkey=AUTHKEY, tls=tls[0], memory=folder / f"{role}.memory")

@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import pandas as pd
 import pytest
+from helpers import small_comparisons
 from sklearn import metrics
 
 from jfed import algorithms, data, experiment, graphs, run
@@ -156,6 +157,12 @@ def test_the_folder_has_the_encoding_of_the_training_rows(tmp_path):
     assert of_model.examples["x"].tolist() == [[1, 0, 1, 0, 0], [4, 1, 0, 1, 0]]
 
 
+def test_all_seeds_of_a_table_hold_out_the_rows_that_its_fit_has_left_out():
+    given = KINDS["a share of each site"](np.random.default_rng(0), np.zeros(ROWS, bool))
+    (cell,) = small_comparisons.cells_of(["fedavg"], model="logistic_regression", num_clients=..., cohort=..., **given)
+    jax.tree.map(np.testing.assert_array_equal, cell.clients.of_seed(0)[1], cell.clients.of_seed(1)[1])
+
+
 def test_the_graph_in_a_methods_examples_has_no_labels():
     stores = []
 
@@ -187,6 +194,15 @@ def test_all_seeds_that_start_from_one_model_keep_its_split(tmp_path):
 
 
 @pytest.mark.slow
+def test_they_keep_the_split_of_arrays_too_which_otherwise_differs_by_seed(tmp_path):
+    rows = noise()
+    clients = data.by_owner({"x": np.float32(rows.filter(like="x")), "y": np.int32(rows.y)}, SITES)
+    given = {"methods": ["fedavg"], "model": "logistic_regression", "train": clients, "test": 0.4}
+    first = run.compare(**given, rounds=8, seeds=1, out=tmp_path / "first")
+    second = run.compare(**given, rounds=1, seeds=3, learning_rate=1e-9, start_from=first.folder, out=tmp_path / "b")
+    np.testing.assert_allclose(second.final("fedavg"), first.final("fedavg")[0])
+
+
 def test_a_run_may_validate_on_what_its_initial_model_has_validated_on(tmp_path):
     first = kept_run(tmp_path / "first", result="validation", rounds=1)
     assert kept_run(tmp_path / "second", result="validation", rounds=1, start_from=first.folder).finished

@@ -18,7 +18,7 @@ FAULTS = [
         f"{_WORKLOADS}/fitting.py",
         "same_test=True, are_fitted=True",
         "are_fitted=True",
-        f"{_LAWS} -k bits_of_training[0]",
+        f"{_LAWS} -k its_fit_has_left_out",
     ),
     Fault(
         "split first: gaps keep the mean of the whole table",
@@ -46,7 +46,7 @@ FAULTS = [
         "jfed/experiment/plan/_start.py",
         "(not is_by_seed and _has_same_data(workload, origin))",
         "False",
-        f"{_LAWS} -k keep_its_split",
+        f"{_LAWS} -k split_of_arrays",
     ),
     Fault(
         "online: recent predictions begin with the first",

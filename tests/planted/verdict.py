@@ -11,7 +11,7 @@ FAULTS = [
         _DIVERGENCE,
         "clients & self._in_a_row.keys()",
         "list(self._in_a_row)",
-        f"{_TESTS} -k never_counts[3",
+        f"{_TESTS} -k never_counts",
     ),
     Fault(
         "verdict: a sound round clears nobody",
@@ -25,7 +25,7 @@ FAULTS = [
         "jfed/experiment/training/_verdict.py",
         "not all(lost.values())",
         "True",
-        f"{_TESTS} -k trains_all_rows[fedavg",
+        f"{_TESTS} -k trains_all_rows",
     ),
     Fault(
         "verdict: an option that was given counts as a default",
@@ -38,9 +38,9 @@ FAULTS = [
     Fault("rate: moments are sums", _RATES, " / math.sqrt(len(rows))", "", f"{_TESTS} -k is_stable"),
     Fault(
         "rate: the examples decide it under privacy",
-        "jfed/experiment/plan/_cells.py",
-        "not (is_private or has_rate)",
-        "not has_rate",
+        "jfed/experiment/_workloads/examples.py",
+        " or self.has_public_data or self.origin",
+        " or self.origin",
         f"{_TESTS} -k without_privacy",
     ),
     Fault(

@@ -204,9 +204,8 @@ def _with_defaults(
     values: Values = {"work": _recipe.plain_sgd, "sampler": _recipe.uniform, "metrics": workload.metrics}
     values |= {"cohort": min(clients.number, max(10, clients.number // 10)), "every": max(1, rounds // 20)}
     values |= _sources.from_sources(resolved, "default") | workload.defaults(declared)
-    is_private = resolved.keys() & {"privacy", "epsilon"} or _by_name.rests_on(declared, _dp_fedavg.dp_fedavg)
     has_rate = "learning_rate" in resolved and resolved["learning_rate"].source != "default"
-    if not (is_private or has_rate) and workload.stable_rate:  # no guarantee would cover what the examples decide
+    if not has_rate and workload.stable_rate:
         values["learning_rate"] = workload.stable_rate
     if declared.gradients:
         values |= {"work": _recipe.gradient, "batch_size": None, "cohort": None}

@@ -176,8 +176,8 @@ class Client:
         for path, checksum in surroundings.checksums().items():
             if checksum != checksums[path]:
                 kind = type(surroundings.of_constructor()[path]).__name__
-                raise ValueError(
-                    f"{self._where}: a client changes `self.{path}`, but jfed cannot store this {kind} between rounds, "
+                raise _Refused(
+                    f"it changes `self.{path}`, but jfed cannot store this {kind} between rounds, "
                     f"so the change would be lost. Create the {kind} in the method that trains, "
                     "and keep what later rounds need as arrays."
                 )
