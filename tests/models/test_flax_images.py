@@ -90,7 +90,7 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_cpu_avoids_xlas_slow_operations_and_accelerators_keep_its_pooling(kind):
+def test_a_cpu_avoids_xlas_slow_operations_and_so_does_a_gpu_but_a_tpu_keeps_them(kind):
     model, _ = KINDS[kind]
     clients = jax.eval_shape(jax.vmap(model.init), jax.random.split(KEY, 7))
     gradients = jax.vmap(jax.grad(lambda params: model.apply(params, X, KEY).sum()))
@@ -99,7 +99,8 @@ def test_a_cpu_avoids_xlas_slow_operations_and_accelerators_keep_its_pooling(kin
     traced = jax.jit(models.with_cpu_kernels(gradients)).trace(clients)
     for platform in ("cuda", "tpu"):
         text = traced.lower(lowering_platforms=(platform,)).as_text()
-        assert "select_and_scatter" in text and "@jfed_jobs" not in text
+        assert ("group_count = 7" in text) == ("select_and_scatter" in text) == (platform == "tpu")
+        assert "@jfed_jobs" not in text
 
 
 def test_forward_mode_still_works():
