@@ -1,7 +1,8 @@
 """How soon phones reach an accuracy: rules for the end of a round, and choices of clients, on one simulated fleet.
 
 Claim: a round that ends when the first 100 of 130 phones are back reaches 80 % six times sooner than one that waits for
-all of 100, and the slowest phones hardly take part.
+all of 100, and the slowest phones hardly take part. Choosing clients by loss and speed (Oort) is again 1.4 times sooner
+than a random choice, and leaves out more of the slow ones.
 
 Source: over-selection: Bonawitz et al. 2019 (arXiv:1902.01046). Power-of-choice: Cho et al. 2020 (arXiv:2010.01243).
 TiFL: Chai et al. 2020 (arXiv:2001.09249). Oort: Lai et al. 2021 (arXiv:2010.06081). The phones' speeds and links have
