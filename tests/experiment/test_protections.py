@@ -161,7 +161,7 @@ def test_the_column_of_dp_fedavg_has_the_delta_and_the_accountant_of_its_noise(t
         (
             lambda work, loss: algorithms.fedavg(local.gradient(loss)),
             {"privacy": "example:8,sampling=false"},
-            "data without the DP noise",
+            "a `step` of your own",
         ),
     ],
 )

@@ -49,10 +49,10 @@ def test_nan_at_the_server_stops_a_run_unless_it_may_diverge(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::jfed.messages.Diverged")
-@pytest.mark.parametrize("method", cases("fedavg", further=["local_only", "dsgd"]))
+@pytest.mark.parametrize("method", cases("fedavg", further=["local_only", "dpsgd"]))
 def test_a_comparison_trains_all_rows_before_it_fails_and_its_advice_works(method, tmp_path):
     methods = {"wild": {"method": method, "learning_rate": 1e38}, "tame": "fedavg"}
-    again = functools.partial(compared, methods, tmp_path, test=0.25, resume=True)
+    again = functools.partial(compared, methods, tmp_path, test=0.25, cohort=..., resume=True)
     for _ in range(2):
         with pytest.raises(ValueError, match="in wild, .*may_diverge=True"):
             again()

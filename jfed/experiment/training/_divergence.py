@@ -10,6 +10,7 @@ import numpy as np
 from jfed import messages
 from jfed._distributed import _processes
 from jfed._programs import _nan
+from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data import Source
 from jfed.experiment.training._beginning import is_large
@@ -62,7 +63,7 @@ class Divergence:
         is_first = not self._first
         if "dropped" in row and (row["dropped"] or at_server):
             self._first = self._first or self._located(moment, at_server)
-        if self._first and at_server:
+        if self._first and at_server and _declaration.of(self._algorithm).has_server:
             what = f"the server's step has put NaN or infinity into the model ({self._first})"
             fix = "Look for a division by 0 in the server's update, or lower the server's learning rate"
         elif all_dropped:
