@@ -11,7 +11,7 @@ CORE = "test_golden.py", "algorithms/", "run/", "clients/", "collectives/", "par
 
 LAWS = {  # by the tests that docs/architecture.md names for each
     "experiment/test_split_first.py": ["experiment/split_first bits_of_training[0"],
-    "test_advice.py": ["advice", "experiment/verdict never_counts trains_all_rows"],
+    "test_advice.py": ["advice", "experiment/verdict is_stable"],
     "methods.py": ["algorithms/common change_nothing every_client_map empty_slots saved_and_restored"],
     "experiment/test_wrapped_methods.py": ["experiment/wrapped_methods alike_in_every_wrapper a_chain_around_a_part"],
     "privacy/test_wrapped_noise.py": ["privacy/wrapped_noise noise_is_counted noise_of_its_own"],

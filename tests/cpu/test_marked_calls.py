@@ -84,11 +84,12 @@ def test_each_device_of_a_shard_map_runs_kernels_and_a_program_that_xla_splits_h
         close(lowered.compile()(KERNEL, split), jax.grad(loss)(KERNEL, X))
 
 
-def test_accelerators_and_exported_programs_keep_xlas_operations():
+def test_accelerators_get_no_kernels_and_tpus_and_exported_programs_keep_xlas_operations():
     function = jax.jit(with_cpu_kernels(jax.grad(loss)))
     for platform in ("cuda", "tpu"):
         text = function.trace(KERNEL, X).lower(lowering_platforms=(platform,)).as_text()
-        assert "@jfed_jobs" not in text and "hlo.convolution" in text and "select_and_scatter" in text
+        assert "@jfed_jobs" not in text
+        assert ("hlo.convolution" in text) == ("select_and_scatter" in text) == (platform == "tpu")
     assert "select_and_scatter" in jax.export.export(function)(KERNEL, X).mlir_module()
     exported = jax.export.export(function)(KERNEL, jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 4, 20"), "f4"))
     close(exported.call(KERNEL, X), function(KERNEL, X))
