@@ -1,11 +1,14 @@
-"""Draws the noise of QSGD so that a message is not all zeros, for a loop that passes no key.
+"""Draws so that a message is not all zeros, for a loop that passes no key.
 
 Such a loop seeds from the update and the parameters. After a message of zeros, full-batch descent would have the same
 ones again, and so send zeros for ever.
 
-Number j is sent with a probability p_j, and their sum S is at least 1. One number is picked, with the probabilities
-r_j = p_j / S, and each other one is sent with (p_j - r_j) / (1 - r_j). So each keeps its distribution, and the message
-its mean and its squared error.
+In QSGD, number j is sent with a probability p_j, and their sum S is at least 1. One number is picked, with the
+probabilities r_j = p_j / S, and each other one is sent with (p_j - r_j) / (1 - r_j). So each keeps its distribution,
+and the message its mean and its squared error.
+
+A sparsifier draws its k positions again until one has a number that matters, and scales its values by the chance of
+that, which keeps the mean of those numbers. The chance is 1 if fewer than k numbers are negligible.
 """
 
 import math
@@ -14,11 +17,12 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _axis
+from jfed import _axis, _noise
 from jfed.compress import _groups
 
 _SURE = 32  # a sum S from which independent draws, which all fail with less than exp(-S), stay as they are
 _BELOW_ONE = 1 - 2**-24
+_NEGLIGIBLE = 2**-12  # of the largest magnitude; a step along a smaller number alone may be lost in rounding
 
 
 def noise(uniform: Callable[..., jax.Array], x: jax.Array, per: _groups.Per, levels: int) -> Callable[..., jax.Array]:
@@ -43,3 +47,29 @@ def noise(uniform: Callable[..., jax.Array], x: jax.Array, per: _groups.Per, lev
         return drawn if shape == drawn.shape else drawn.reshape(-1)[first : first + math.prod(shape)].reshape(shape)
 
     return part
+
+
+def seed(
+    first: jax.Array, positions: Callable[[jax.Array], jax.Array], x: jax.Array, k: int
+) -> tuple[jax.Array, jax.Array]:
+    """Finds a seed whose positions have a number that matters, unless an array has none.
+
+    Args:
+      first: [2] uint32, the seed to try first.
+      positions: maps a seed to k different flat positions, drawn uniformly.
+      x: the array.
+      k: the number of positions.
+
+    Returns:
+      The seed, and the chance that a seed serves, in the dtype of `x`.
+    """
+    magnitudes = jnp.abs(jax.lax.stop_gradient(x)).reshape(-1).astype(jnp.promote_types(x.dtype, jnp.float32))
+    matters = ~(magnitudes < _NEGLIGIBLE * jnp.max(magnitudes))  # all do beside a NaN, and all zeros
+
+    def following(words: jax.Array) -> jax.Array:
+        return _noise.scramble(words + jnp.arange(1, 3, dtype=jnp.uint32))
+
+    first = _axis.typed_like(first, matters)
+    words = jax.lax.while_loop(lambda words: ~jnp.any(matters[positions(words)]), following, first)
+    hits = jnp.minimum(jnp.sum(matters) / (x.size - jnp.arange(k)), 1)  # of each position, if all before it have missed
+    return words, -jnp.expm1(jnp.sum(jnp.log1p(-hits))).astype(x.dtype)

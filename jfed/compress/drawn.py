@@ -14,7 +14,7 @@ import optax
 
 from jfed import _noise, _origins, _validate, shuffle
 from jfed._training import _optimizer
-from jfed.compress import _few, _scheduled
+from jfed.compress import _few, _never_empty, _scheduled
 from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator
 from jfed.core import Tree
@@ -55,7 +55,12 @@ def rand_k(
 
     def encode(x: jax.Array, source: Source) -> Encoded:
         kept = _few.kept(amount, x.size)
-        return _message("rand_k", x, {"seed": source.own}, kept, Bound.of_keeping(kept / x.size, scale == "unbiased"))
+        seed, bound = source.own, Bound.of_keeping(kept / x.size, scale == "unbiased")
+        assert seed is not None
+        if source.repeats:
+            seed, chance = _never_empty.seed(seed, lambda words: _positions({"seed": words}, kept, x.size), x, kept)
+            x = chance * x if bound.unbiased else x
+        return _message("rand_k", x, {"seed": seed}, kept, bound)
 
     return operator("rand_k", encode, draws=True)
 

@@ -236,8 +236,8 @@ def operator(
         return message
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
-        is_shared, repeats = round is not None, draws and key is None
-        if repeats:
+        is_shared, repeats = round is not None, key is None and (draws or (shares and round is None))
+        if draws and key is None:
             key = seeds.of_inputs(name, (updates, params))
         elif shares and not is_shared and key is not None:  # both, since a loop may repeat either
             round = (seeds.checksum((updates, params)) ^ _noise.words(_chains.own_key(key))).sum(dtype=jnp.uint32)

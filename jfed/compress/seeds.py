@@ -98,6 +98,5 @@ def checksum(tree: Tree) -> jax.Array:
 def _say(name: str, missing: str) -> None:
     messages.note(
         f"{name} was called without {missing}=, so it seeds its random numbers from the update and the parameters, and "
-        "repeats them for equal inputs, so a step that changes nothing may repeat for ever. Wrap it in "
-        "compress.seeded(...) to get new random numbers at every step."
+        "repeats them for equal inputs. Wrap it in compress.seeded(...) to get new random numbers at every step."
     )

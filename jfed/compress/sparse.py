@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _marks, _noise, _origins, _validate, shuffle
-from jfed.compress import _few, _groups, _scheduled, _select, _sharded, _slots
+from jfed.compress import _few, _groups, _never_empty, _scheduled, _select, _sharded, _slots
 from jfed.compress._encoded import Bound
 from jfed.compress._slots import as_bitmap as as_bitmap
 from jfed.compress._slots import by_row as _by_row
@@ -181,6 +181,9 @@ def random_k(
     def encode(x: jax.Array, source: Source) -> Encoded:
         d, kept = x.size, _few.kept(amount, x.size)
         words = _noise.scramble(source.shared ^ salt)
+        if source.repeats:
+            words, chance = _never_empty.seed(words, lambda words: _drawn(words, kept, d), x, kept)
+            x = chance * x if scale == "unbiased" else x
         values = _few.at_shuffled(x, _drawn(words, kept, d)) * (d / kept if scale == "unbiased" else 1.0)
         settings = (x.shape, jnp.dtype(x.dtype).name)
         contraction = scale == "none" or d < 2 * kept

@@ -108,6 +108,27 @@ def test_qsgd_without_a_key_sends_each_number_with_the_probability_of_the_paper(
     assert np.all(np.any(sent != 0, 1))
 
 
+@pytest.mark.parametrize("scale", cases("unbiased", further=["none"]))
+@pytest.mark.parametrize("make", [compress.rand_k, compress.random_k])
+def test_a_sparsifier_without_a_key_never_stops_full_batch_descent(make, scale):
+    optimizer = optax.chain(make(k=1, scale=scale), compress.decoded(), optax.sgd(0.25 if scale == "unbiased" else 1.0))
+
+    def step(_, w):  # which solves its coordinate exactly
+        return w + optimizer.update(w - 1, optimizer.init(w), w)[0]
+
+    ends = jax.jit(jax.vmap(lambda w: jax.lax.fori_loop(0, 100, step, w)))(X[:, :4])
+    np.testing.assert_allclose(ends, 1, atol=1e-5)
+
+
+@pytest.mark.parametrize("make", [compress.rand_k, compress.random_k])
+def test_a_sparsifier_without_a_key_is_unbiased_for_an_array_of_mostly_zeros(make):
+    x, link = np.float32([0, 3, 0, 0, 0, 0, -1, 0, 0, 0, 0, 0]), make(k=3)
+    sent = jax.jit(jax.vmap(lambda x, w: compress.decode(link.update(x, link.init(x), w)[0]), (None, 0)))
+    draws = jnp.arange(20000.0)
+    np.testing.assert_allclose(np.mean(sent(x, draws), 0), x, rtol=0.03)
+    assert np.all(np.any(sent(x, draws) != 0, 1)) and not np.any(sent(0 * x, draws))
+
+
 def test_seeded_gives_each_step_and_sender_its_own_key_and_yields_to_the_loop():
     def shows(updates, state, params=None, *, key, round):
         return (jax.random.key_data(key), round), state

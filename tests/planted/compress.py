@@ -137,6 +137,20 @@ FAULTS = [
         "tests/compress/test_own_loop.py -k never_stops",
     ),
     Fault(
+        "own loop: a sparsifier without a key may send zeros for ever",
+        "jfed/compress/_never_empty.py",
+        "~jnp.any(matters[positions(words)])",
+        "jnp.array(False)",
+        "tests/compress/test_own_loop.py -k never_stops",
+    ),
+    Fault(
+        "own loop: a sparsifier that draws again is biased",
+        "jfed/compress/_never_empty.py",
+        "(x.size - jnp.arange(k))",
+        "(x.size + 0 * jnp.arange(k))",
+        "tests/compress/test_own_loop.py -k mostly_zeros",
+    ),
+    Fault(
         "own loop: the number that qsgd must send biases the others",
         "jfed/compress/_never_empty.py",
         "own * (1 - picked) < chances - picked",
