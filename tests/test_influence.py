@@ -51,6 +51,11 @@ TOGETHER = {
     "balance of experts": (crowded, X),
     "running sum": (lambda w, x: jnp.cumsum(x @ w[:, 0]), X),
     "largest": (lambda w, x: jnp.max(x @ w), X),
+    "scaled by the largest": (lambda w, x: jnp.round(x / jnp.max(jnp.abs(x)) * 127) @ w, X),
+    "mixed with the next": (lambda w, x: jnp.tanh((0.7 * x + 0.3 * jnp.roll(x, 1, 0)) @ w), X),
+    "steps between rows": (lambda w, x: jnp.sum(jnp.diff(x @ w, axis=0) ** 2), X),
+    "against the sorted": (lambda w, x: (jnp.sort(x @ w[:, 0]) - x[:, 0]) ** 2, X),
+    "the hardest two": (lambda w, x: jnp.sum(jax.lax.top_k(x @ w[:, 0], 2)[0]), X),
     "variance": (lambda w, x: jnp.var(x @ w), X),
     "mean over labels from 0": (lambda w, b: jnp.sum(nll(w, b) * (b["y"] >= 0)) / jnp.sum(b["y"] >= 0), TOKENS),
     "mean over tokens but 0": (lambda w, b: jnp.sum(nll(w, b) * (b["y"] != 0)) / jnp.sum(b["y"] != 0), TOKENS),
@@ -167,12 +172,12 @@ def test_the_program_proves_examples_apart_only_if_they_are(name):
             assert _rows.are_apart(program, range(1)) == (name in SEPARATE_STEPS)
 
 
-SUMS_OR_PAIRS = [name for name in TOGETHER if name.startswith(("normalised", "contrastive", "variance", "mean "))]
+READ = [name for name in TOGETHER if name not in ("ranked", "pairs of neighbours")]
 HUGE = jax.ShapeDtypeStruct((3, 10**8), jnp.float32)
 
 
-@pytest.mark.parametrize("name", SUMS_OR_PAIRS)
-def test_an_influence_by_sums_or_pairs_is_found_in_a_model_of_any_size(name):
+@pytest.mark.parametrize("name", READ)
+def test_an_influence_is_found_in_a_model_of_any_size(name):
     function, batch = TOGETHER[name]
     assert influence_each_other(function, HUGE, batch)
 
@@ -199,6 +204,10 @@ ONLY_SEEM_TO_MEET = {
     "a mean times its count": (total_again, TOKENS),
     "a guard": (lambda w, x: jnp.where(jnp.isfinite(jnp.sum(x)), x @ w, 0), X),
     "a gradient": (jax.grad(lambda w, x: jnp.mean(jnp.tanh(x @ w) ** 2)), X),
+    "halves in turn": (lambda w, x: jnp.concatenate([jnp.tanh(half) for half in jnp.split(x @ w, 2)]), X),
+    "sum of halves": (lambda w, x: jnp.sum(jnp.add(*jnp.split(jnp.tanh(x @ w), 2))), X),
+    "sum in order": (lambda w, x: jnp.sum(jnp.sort(x @ w[:, 0]) ** 2), X),
+    "sorted and back": (lambda w, x: (x[jnp.argsort(x[:, 0])] @ w)[jnp.argsort(jnp.argsort(x[:, 0]))] * x[:, :1], X),
     "reversed twice": (lambda w, x: x[::-1][::-1] @ w, X),
 }
 

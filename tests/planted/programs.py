@@ -123,6 +123,13 @@ FAULTS = [
         "tests/test_influence.py -k proves",
     ),
     Fault(
+        "rows: in a large model, rows from other places go unseen",
+        "jfed/_programs/_mixing.py",
+        "_Met.MOVED if starts != sorted(starts) else _Met.UNKNOWN",
+        "_Met.UNKNOWN",
+        "tests/test_influence.py -k any_size",
+    ),
+    Fault(
         "rows: in a large model, a sum over the batch may return to the rows",
         "jfed/_programs/_mixing.py",
         "_Met.SUM if is_linear and not any(isinstance(x, Rows) for x in operands) else _Met.MIXED",
