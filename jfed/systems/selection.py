@@ -21,6 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _validate
+from jfed._checkpoints.additions import Addition
 from jfed._training import _keys
 from jfed._training._influence import check_examples
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -250,16 +251,34 @@ def fedcs(seconds: float) -> Selection:
     return _stateless(choose, compares="speeds")
 
 
+class _Pacer(NamedTuple):
+    """What Oort's pacer keeps; it starts from zeros."""
+
+    shift: jax.Array  # [], of the quantile `speed`
+    earlier: jax.Array  # [], the mean utility of the exploited clients, summed over the rounds of the period before
+    latest: jax.Array  # [], the same for this period
+
+
+def _paced(pacer: _Pacer, t: jax.Array, speed: float, period: int) -> _Pacer:
+    """The pacer at the start of round t, from 1."""
+    change, now = jnp.abs(pacer.latest - pacer.earlier), speed + pacer.shift
+    after = jnp.where(change >= 5 * pacer.earlier, jnp.maximum(now - 0.05, 0.05), now)
+    after = jnp.where(change <= 0.1 * pacer.earlier, jnp.minimum(now + 0.05, 1.0), after)
+    following = _Pacer(jnp.where(t > period, after - speed, pacer.shift), pacer.latest, jnp.zeros_like(pacer.latest))
+    return jax.tree.map(lambda new, old: jnp.where(t % period == 0, new, old), following, pacer)
+
+
 class _Known(NamedTuple):
     """The memory of `oort`."""
 
     utility: jax.Array  # [N]; NaN for clients that never took part
     last: jax.Array  # [N] int32, the round in which it was measured; negative if that was its first
     round: jax.Array  # [] int32
+    pacer: Addition  # of a `_Pacer`
 
 
 @_origins.recorded
-def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) -> Selection:
+def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3, pacer: int | None = 20) -> Selection:
     """Takes clients with useful data and high speed, and a share of clients that have not taken part yet.
 
     The rule and its constants are those of the authors' code (SymbioticLab/Oort). The utility of a client is its
@@ -269,8 +288,7 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
     unexplored clients falls from .9 to .2; they are drawn by size and speed. The first round is drawn uniformly, and so
     are the places for which unexplored clients are missing.
 
-    The paper takes the root mean square of the examples' losses, which `losses` may return. It also adapts `speed`
-    while it trains; here `speed` is fixed.
+    The paper takes the root mean square of the examples' losses, which `losses` may return.
 
     Args:
       count: the number of clients to select, k; sample a few times as many.
@@ -278,6 +296,8 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
       num_clients: the number of clients in the population, N.
       speed: a quantile of the offered clients' durations. The utility of a slower client falls with the square of its
         duration.
+      pacer: the rounds between two changes of `speed`, or None to keep it. It rises by .05 if the utility of the
+        explored clients that were chosen is within 10 % of that in the period before, and falls if it is sixfold.
 
     Returns:
       A `Selection` for `clocked(selection=...)`.
@@ -287,15 +307,19 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
     )
     _validate.at_least_one("oort", "num_clients", num_clients, "it is the number of clients in the population")
     _validate.within("oort", "speed", speed, 0.0, 1.0, "FedScale uses 0.3")
+    if pacer is not None:
+        _validate.at_least_one("oort", "pacer", pacer, "it is a number of rounds, or None for a fixed speed")
 
     def init() -> _Known:
-        return _Known(jnp.full(num_clients, jnp.nan), jnp.zeros(num_clients, jnp.int32), jnp.int32(0))
+        pace = Addition(_Pacer(jnp.zeros(()), jnp.zeros(()), jnp.zeros(())), jnp.array(True))
+        return _Known(jnp.full(num_clients, jnp.nan), jnp.zeros(num_clients, jnp.int32), jnp.int32(0), pace)
 
     def choose(known: _Known, offer: Offer) -> tuple[jax.Array, Any]:
         ids, t = jnp.minimum(offer.cohort.ids, num_clients - 1), known.round + 1
         tried = offer.there & jnp.isfinite(known.utility[ids])
         utility = jnp.where(tried, known.utility[ids], offer.cohort.size)
-        usual = _quantile(offer.seconds, offer.there, speed)
+        pace = known.pacer.value if pacer is None else _paced(known.pacer.value, t, speed, pacer)
+        usual = _quantile(offer.seconds, offer.there, speed + pace.shift)
         slowness = jnp.where(offer.seconds > usual, (usual / offer.seconds) ** 2, 1.0)
         earlier = known.round.astype(float)
         bonus = jnp.sqrt(0.1 * jnp.log(jnp.maximum(earlier, 1)) / jnp.maximum(jnp.abs(known.last[ids]), 1))
@@ -306,7 +330,7 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
         share = jnp.where(explores, jnp.maximum(0.9 * 0.95**earlier, 0.2), 0.0)
         old = jnp.minimum(jnp.floor((1 - share) * count + 1e-4).astype(jnp.int32), jnp.sum(tried))
         first_left_out = jnp.sort(score, descending=True).at[old].get(mode="fill", fill_value=0)
-        chosen = _drawn(keys[1], score, tried & (score >= 0.7 * first_left_out), old)
+        chosen = exploited = _drawn(keys[1], score, tried & (score >= 0.7 * first_left_out), old)
         size = offer.cohort.size * slowness
         new = jnp.where(t > 1, count - old, 0)
         chosen |= _drawn(keys[0], size, _highest(size, offer.there & ~tried, 5 * new), new)
@@ -316,7 +340,9 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3) ->
         worth = offer.cohort.size * losses(offer.params, measured, offer.key)
         where = jnp.where(chosen, offer.cohort.ids, num_clients)
         last = known.last.at[where].set(jnp.where(known.last[ids] == 0, -t, t), mode="drop")
-        return chosen, _Known(known.utility.at[where].set(worth, mode="drop"), last, t)
+        pace = pace._replace(latest=pace.latest + jnp.sum(worth, where=exploited) / jnp.maximum(jnp.sum(exploited), 1))
+        utilities = known.utility.at[where].set(worth, mode="drop")
+        return chosen, _Known(utilities, last, t, Addition(pace, jnp.array(True)))
 
     return Selection(init, choose)
 

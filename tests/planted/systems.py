@@ -4,6 +4,13 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "oort: the pacer compares a period with all before it",
+        "jfed/systems/selection.py",
+        "pacer.latest, jnp.zeros_like(pacer.latest))",
+        "pacer.latest, pacer.latest)",
+        "tests/systems/test_selection.py -k pacer",
+    ),
+    Fault(
         "keyboards: a multiplication is one FLOP",
         "jfed/experiment/_protections/system.py",
         "2.0 * (multiplications(3)",

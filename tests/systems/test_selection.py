@@ -131,6 +131,18 @@ def test_oort_draws_unknown_clients_by_size_and_speed_and_a_fifth_of_them_in_the
     assert sum(taken.tolist()) == 5 and sum(taken.tolist()[8:]) == 1
 
 
+def test_oorts_pacer_takes_the_steps_of_its_authors_code():
+    losses = [1] * 8 + [1.05] * 3 + [1.1] * 6 + [1.3] * 3 + [7] * 3 + [50] * 3 + [10] * 3 + [70] * 5
+    oort = systems.oort(
+        11, lambda loss, cohort, key: loss / jnp.maximum(cohort.size, 1), num_clients=12, speed=0.9, pacer=3
+    )
+    memory, choose, speeds = oort.init(), jax.jit(oort.choose), []
+    for loss in losses:
+        _, memory = choose(memory, offer(params=jnp.float32(loss)))
+        speeds.append(round(90 + 100 * float(memory.pacer.value.shift)))
+    assert speeds[2::3] == [90, 90, 95, 100, 100, 100, 100, 100, 95, 95, 90]  # of SymbioticLab/Oort 05a3aa1
+
+
 def test_oort_prefers_useful_clients_that_are_fast():
     oort, fast = systems.oort(4, LOSSES, num_clients=12), np.arange(12) % 2 == 0
     rounds = chosen(oort, 2 * problem.SIZES * np.where(fast, 0.1, 10.0), rounds=60)

@@ -27,7 +27,7 @@ def tifl(*, trend=1.0, credits=60, every=10):
 
 
 def oort(**options):
-    return _selected(systems.oort(10, _losses, num_clients=100, **options), inputs.clients(0.99))
+    return _selected(systems.oort(10, _losses, num_clients=100, pacer=None, **options), inputs.clients(0.99))
 
 
 def fedcs(deadline):
