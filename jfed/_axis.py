@@ -64,11 +64,7 @@ def vary(tree: Tree, axis_name: str | tuple[str, ...]) -> Tree:
     def one(x):
         x = jnp.asarray(x)
         missing = tuple(name for name in names_of(axis_name) if name not in _varying(x))
-        if not missing:
-            return x
-        if compatibility.has_pcast():
-            return lax.pcast(x, missing, to="varying")
-        return lax.pvary(x, missing) if compatibility.checks_types() else differing(x, axis_name)
+        return lax.pcast(x, missing, to="varying") if missing else x
 
     return jax.tree.map(one, tree)
 
@@ -240,4 +236,4 @@ def names_of(axis_name: str | tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _varying(x: jax.Array) -> frozenset[str]:
-    return compatibility.varying_axes(x if isinstance(x, jax.core.ShapedArray) else jax.typeof(x))
+    return (x if isinstance(x, jax.core.ShapedArray) else jax.typeof(x)).manual_axis_type.varying

@@ -294,15 +294,13 @@ def cache_reads_back() -> bool:
 def avoid_hanging_cache() -> None:
     """Disables JAX's cache if programs of several processes would hang with it.
 
-    In some versions, processes on CPUs whose copies of a program differ in a bit wait for each other for ever in its
+    Processes on CPUs whose copies of a program differ in a bit wait for each other for ever in its
     first sum. Copies that were read back from the cache do.
     """
     import jax
     from jax.experimental.compilation_cache import compilation_cache
 
-    from jfed._jax import compatibility
-
-    if compatibility.waits_for_equal_programs() and jax.distributed.is_initialized() and not is_accelerated(jax.config):
+    if jax.distributed.is_initialized() and not is_accelerated(jax.config):
         jax.config.update("jax_enable_compilation_cache", False)
         compilation_cache.reset_cache()  # JAX decides at the first compilation whether to use the cache: decide again
 

@@ -5,7 +5,7 @@ the same up to rounding, and `benchmarks/simulation.py` shows the time of a roun
 
     computed_once     XLA fuses a cheap elementwise array into each of its readers, though these may read an entry many
                       times, and drops `lax.optimization_barrier` before it does so. It does not repeat an integer
-                      division, since jax 0.10.
+                      division.
     after             An array that a loop carries is updated in place only if all reads of the old one are sure to come
                       first; else it is copied in every step.
     total, is_finite  A sum over the first axis of large rows reads them entry by entry (jax 0.10), 40 times slower
@@ -26,11 +26,10 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _machine
-from jfed._jax import compatibility, programs
+from jfed._jax import programs
 from jfed.core import Tree
 
 APPLIED = os.environ.get("JFED_XLA_WORKAROUNDS", "1") != "0"
-DIVISIONS_STAY = APPLIED and compatibility.keeps_divisions()
 KERNELS = "jfed_kernels"
 """As a platform of `lax.platform_dependent`: a CPU, in a program that jfed rewrites for its kernels."""
 _LARGE = 10**4  # entries; below, all ways of reducing are as quick
@@ -140,7 +139,7 @@ def after(x: jax.Array, tree: Tree) -> jax.Array:
     return on_cpu(x, leaves, cpu=waited, default=lambda x, leaves: x)
 
 
-@functools.partial(jax.jit, inline=compatibility.INLINE)  # so that each shape is traced once
+@functools.partial(jax.jit, inline=jax.Inline.JAX_EARLY)  # so that each shape is traced once
 def _plus_zero(bits: jax.Array, leaf: jax.Array) -> jax.Array:
     width = 8 * leaf.dtype.itemsize
     sign = leaf[(0,) * leaf.ndim].view(f"uint{width}") >> (width - 1)
@@ -150,5 +149,5 @@ def _plus_zero(bits: jax.Array, leaf: jax.Array) -> jax.Array:
 def placed_alike(*arrays: jax.Array) -> bool:
     """Whether inside `shard_map` all or none differ from device to device, and no axis is sharded explicitly."""
     kinds = [jax.typeof(a) for a in arrays]
-    varying = list(map(compatibility.manual_type, kinds))
+    varying = [kind.manual_axis_type for kind in kinds]
     return all(v == varying[0] for v in varying) and not any(axis for kind in kinds for axis in kind.sharding.spec)

@@ -1,14 +1,14 @@
-"""Makes device meshes and places arrays on them, alike on every supported version of JAX.
+"""Makes device meshes and places arrays on them.
 
 Meshes from this module have automatic axes. Functions of jfed also take those of `jax.make_mesh`, whose axes are
-explicit by default since JAX 0.9.
+explicit by default.
 
 A loss still runs on automatic or manual axes then, so it needs no `out_sharding`. A loss that has one, or closes over
 arrays that were made under `jax.set_mesh`, keeps its explicit types, with which JAX refuses some methods.
 
 To train inside a `shard_map` of your own, make the method inside it: it then uses the axes that your `shard_map` has
-left. JAX 0.10 cannot lower many such nested programs, among them those of ZeRO and `on_mesh`. Inside your map,
-`on_mesh` takes only a `Layered` model. If the map leaves no axis free, call the method outside it, or under `jax.vmap`.
+left. Inside your map, `on_mesh` takes only a `Layered` model. If the map leaves no axis free,
+call the method outside it, or under `jax.vmap`.
 
 Rounds take arrays that are split over an explicit axis. A client map or a mixer that you call yourself does not; call
 it under `jax.sharding.auto_axes`.
@@ -173,7 +173,7 @@ def _be_patient() -> None:
     XLA ends the process if a device waits a minute at a sum over devices, as happens if another has a large client.
     """
     flags = os.environ.get("XLA_FLAGS", "")
-    if compatibility.has_timeouts_of_collectives() and "collective_call_terminate" not in flags:
+    if "collective_call_terminate" not in flags:
         waits = "warn_stuck_timeout_seconds=3600", "terminate_timeout_seconds=86400"
         os.environ["XLA_FLAGS"] = " ".join([flags, *(f"--xla_cpu_collective_call_{wait}" for wait in waits)]).strip()
 
@@ -254,8 +254,7 @@ def _split(args: tuple, specs: Tree, mesh: Mesh) -> tuple:
 def lost_process(error: BaseException) -> bool:
     """Whether an error was caused by the end of another process of the program.
 
-    It recognises errors of computations and of barriers. If the first process is lost, JAX before 0.10 ends the others
-    itself, with its own message.
+    It recognises errors of computations and of barriers.
 
     >>> lost_process(RuntimeError("Gloo collective permute failed: Read error: Connection reset by peer"))
     True

@@ -18,7 +18,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _axis, _reverse
-from jfed._jax import bodies, compatibility, dataflow
+from jfed._jax import bodies, dataflow
 from jfed._programs import _pruning
 from jfed.core import Tree
 
@@ -105,8 +105,7 @@ def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree,
     if _labels_changes.value:
         change = jax.tree.map(lambda x: checkpoint_name(x, _CHANGE), change)
         # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
-        if compatibility.takes_absent_gradients():
-            return output, change, None
+        return output, change, None
     return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
 
 

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _xla_cpu
-from jfed._jax import compatibility
 from jfed._programs import _inventory
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp
@@ -97,7 +96,7 @@ def _written(x: jax.Array, index: jax.Array, rows: jax.Array) -> jax.Array:
     return x.at[index].set(rows, mode="drop")
 
 
-_written_once = jax.jit(_written, inline=compatibility.INLINE)  # so that each shape is traced once
+_written_once = jax.jit(_written, inline=jax.Inline.JAX_EARLY)  # so that each shape is traced once
 
 
 def first_slot(ids: jax.Array, wanted: jax.Array) -> jax.Array:

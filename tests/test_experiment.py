@@ -505,7 +505,6 @@ def test_a_script_runs_without_the_cache_where_its_processes_would_hang_with_it(
     monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])  # put back what `cli` adds
     monkeypatch.setattr(sys, "argv", ["script.py"])
     monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
-    monkeypatch.setattr(jax, "__version_info__", (0, 11, 1))
     before, enabled = jax.config.jax_enable_compilation_cache, []
     jax.config.update("jax_enable_compilation_cache", True)
     try:

@@ -199,7 +199,6 @@ ON_HOST = {"split_model", "stream preassigned", "sweep", "pretrained"}  # loops 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(jax.__version_info__ < (0, 11), reason="older versions cannot lower all nested shard_maps")
 @pytest.mark.parametrize("kind", ["automatic", "explicit"])
 @pytest.mark.parametrize("name", [name for name in USES if name not in ON_HOST and "shard_map" not in name])
 def test_inside_a_manual_axis_the_result_is_the_same(name, kind):

@@ -199,7 +199,7 @@ def test_a_loop_of_ones_own_compiles_a_round_once(make):
 
 
 def test_losses_of_the_kit_keep_double_precision():
-    with jax.enable_x64(True) if hasattr(jax, "enable_x64") else jax.experimental.enable_x64():
+    with jax.enable_x64(True):
         model = models.from_pair(lambda key: jnp.zeros((4, 3)), lambda w, x: x @ w)
         batch = {"x": np.random.default_rng(0).normal(size=(5, 4)), "y": np.arange(5) % 3}
         assert jax.eval_shape(models.cross_entropy(model), np.ones((4, 3)), batch).dtype == jnp.float64

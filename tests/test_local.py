@@ -216,8 +216,7 @@ def test_with_64_bits_a_round_agrees_with_numpy_to_twelve_digits(make):
     def squares(w, batch, key):
         return (batch["x"] @ w - batch["y"]) ** 2 / 6, jnp.full(batch["y"].shape, 1 / 3)
 
-    home = jax if hasattr(jax, "enable_x64") else jax.experimental
-    with home.enable_x64(True):
+    with jax.enable_x64(True):
         population = core.Population({"x": jnp.asarray(x), "y": jnp.asarray(y)}, jnp.zeros(1, int), jnp.full(1, 7))
         kept, added = run_client(make(squares), params=jnp.asarray(w), population=population)
         before, after, losses = w, w, []

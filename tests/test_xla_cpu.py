@@ -12,7 +12,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed._xla_cpu import DIVISIONS_STAY, after, computed_once, sum_of_squares
+from jfed._xla_cpu import APPLIED, after, computed_once, sum_of_squares
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.float16])
@@ -31,7 +31,7 @@ def test_whole_numbers_too():
     np.testing.assert_array_equal(jax.jit(computed_once)(x), x)
 
 
-@pytest.mark.skipif(not DIVISIONS_STAY, reason="this version of XLA repeats divisions as well")
+@pytest.mark.skipif(not APPLIED, reason="this version of XLA repeats divisions as well")
 def test_xla_computes_it_once_for_two_readers():
     def times_computed(wrap):
         def two_readers(x):
@@ -120,7 +120,7 @@ print(sum("XLAEigen" in name.read_text() for name in pathlib.Path("/proc/self/ta
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux" or jax.__version_info__ < (0, 10), reason="needs named threads in /proc")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs named threads in /proc")
 @pytest.mark.parametrize(("chosen", "threads"), [({}, 2), ({"NPROC": "3"}, 3)])
 @pytest.mark.slow
 def test_on_one_core_xla_gets_two_threads_unless_the_user_chooses(chosen, threads):

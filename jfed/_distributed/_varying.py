@@ -204,7 +204,8 @@ def _as_invariant(tree: Tree, axis_name: _Axis) -> Tree:
 
 
 def _cast(x: jax.Array, axis_name: _Axis) -> jax.Array:
-    result = compatibility.without_varying(jax.typeof(x), _axis.names_of(axis_name))
+    kind = jax.typeof(x).manual_axis_type
+    result = jax.typeof(x).update(manual_axis_type=kind.update(varying=kind.varying - set(_axis.names_of(axis_name))))
     return x if result == jax.typeof(x) else _invariant.bind(x, axis_name=axis_name, result=result)
 
 

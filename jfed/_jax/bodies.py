@@ -265,7 +265,7 @@ class ShardMap(Holder):
     @property
     def axes(self) -> frozenset[str]:
         """The axes of the mesh that it maps."""
-        return compatibility.manual_axes(self.params)
+        return self.params["newly_manual_axes"]
 
     @property
     def operand_specs(self) -> tuple:

@@ -5,7 +5,6 @@ Private modules are imported where they are used, so a version that moves one br
 
 import contextlib
 import copyreg
-import dataclasses
 import functools
 import re
 import sys
@@ -217,31 +216,6 @@ def sharding_by_part(devices: np.ndarray, like: Any) -> Any:
 
 # Names and parameters that have changed.
 
-INLINE: Any = getattr(getattr(jax, "Inline", None), "JAX_EARLY", True)  # a bool in older versions, such as 0.7
-"""For `jax.jit`: a caller's trace takes a copy of the operations, and the constants become its own."""
-
-trace_state: Callable[[], Any] = getattr(jax.extend.core, "get_opaque_trace_state", None) or (
-    jax.core.get_opaque_trace_state  # type: ignore[attr-defined]  # until 0.10
-)
-"""Returns a value that is equal only within one trace, or outside all."""
-
-jaxprs_in_params: Callable[[Any], Any] = getattr(jax.extend.core, "jaxprs_in_params", None) or (
-    jax.core.jaxprs_in_params  # type: ignore[attr-defined]  # in 0.7
-)
-"""Yields the programs among the parameters of an operation."""
-
-
-def x64(is_on: bool) -> contextlib.AbstractContextManager:
-    """Sets `jax_enable_x64` for one thread."""
-    home: Any = jax if hasattr(jax, "enable_x64") else jax.experimental  # the latter until 0.8
-    return home.enable_x64(is_on)
-
-
-def arguments_of_bind(eqn: JaxprEqn) -> tuple[Any, dict[str, Any]]:
-    """The functions that come before the operands of `bind`, and its parameters."""
-    given = eqn.primitive.get_bind_params(eqn.params)
-    return given if isinstance(given, tuple) else ((), given)  # a pair before 0.10
-
 
 def lowered_call(context: Any, operands: Sequence[Any], program: ClosedJaxpr, name: str) -> Any:
     """Within a rule for lowering, the call of a program as a function of this name."""
@@ -255,86 +229,21 @@ def prune_by(primitive: Any, rule: Callable[[list[bool], JaxprEqn], tuple]) -> N
 
 def constants_and_carry(parameters: Mapping[str, Any], operands: int) -> tuple[int, int]:
     """How many operands of a scan are constants, and how many after those are carried."""
-    if "num_carry" in parameters:  # before 0.12
-        return parameters["num_consts"], parameters["num_carry"]
     constants, carry, _ = parameters["ft_in"].update(list(range(operands))).unpack()
     return len(list(constants)), len(list(carry))
-
-
-def manual_axes(parameters: Mapping[str, Any]) -> frozenset[str]:
-    """The axes that a `shard_map` maps; 0.7 has the second name."""
-    return parameters["newly_manual_axes" if "newly_manual_axes" in parameters else "manual_axes"]
-
-
-def manual_type(aval: Any) -> Any:
-    """What the type of an array says about the axes of a `shard_map` around it."""
-    return getattr(aval, "manual_axis_type", getattr(aval, "vma", None))  # the latter until 0.9
-
-
-def varying_axes(aval: Any) -> frozenset[str]:
-    """Those of these axes along which it differs between devices."""
-    return aval.manual_axis_type.varying if hasattr(aval, "manual_axis_type") else aval.vma
-
-
-def without_varying(aval: Any, names: Sequence[str]) -> Any:
-    """The type of the same array if it were equal along some axes."""
-    varying = varying_axes(aval) - set(names)
-    if hasattr(aval, "manual_axis_type"):
-        return aval.update(manual_axis_type=aval.manual_axis_type.update(varying=varying))
-    return aval.update(vma=varying)
-
-
-def pallas_block_of(block: Any, shape: tuple[int, ...]) -> Any:
-    """The same block of a Pallas kernel, within an array of another shape."""
-    name = "array_aval" if hasattr(block, "array_aval") else "array_shape_dtype"  # the latter in 0.7
-    return dataclasses.replace(block, **{name: getattr(block, name).update(shape=shape)})
 
 
 # What differs between versions.
 
 
-def has_pcast() -> bool:
-    """Whether `lax.pcast` exists. Before 0.10 a cast is differentiated as a sum, even with `check_vma=False`."""
-    return hasattr(jax.lax, "pcast")
-
-
-def takes_absent_gradients() -> bool:
-    """Whether a `custom_vjp` may return None in some calls, and arrays in others; from 0.10."""
-    return jax.__version_info__ >= (0, 10)
-
-
-def keeps_divisions() -> bool:
-    """Whether XLA computes an integer division once, and not in each of its readers; from 0.10."""
-    return jax.__version_info__ >= (0, 10)
-
-
-def has_timeouts_of_collectives() -> bool:
-    """Whether XLA has flags for how long a CPU device waits for the others; from 0.10."""
-    return jax.__version_info__ >= (0, 10)
-
-
 def warns_of_stored_programs() -> bool:
-    """Whether XLA prints lines on SIGILL when it loads a program for an Intel CPU with AVX-512; 0.9.1 to 0.12.0."""
-    return (0, 9, 1) <= jax.__version_info__ < (0, 12, 1)
-
-
-def waits_for_equal_programs() -> bool:
-    """Whether processes on CPUs hang in a program's first sum if their copies of it differ in a bit; from 0.11."""
-    return jax.__version_info__ >= (0, 11)
+    """Whether XLA prints lines on SIGILL when it loads a program for an Intel CPU with AVX-512; until 0.12.0."""
+    return jax.__version_info__ < (0, 12, 1)
 
 
 def copies_constants() -> bool:
     """Whether each compiled program holds a copy of the arrays that it closes over; the default before 0.12."""
     return not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True)
-
-
-def command_for_flax() -> str:
-    """The command that installs a flax which works with this JAX."""
-    if jax.__version_info__ >= (0, 12, 2):
-        return 'pip install "flax>=0.12.13"'
-    if jax.__version_info__ >= (0, 11):
-        return 'pip install "flax>=0.12.10"'
-    return "pip install --upgrade jax flax"
 
 
 # Patches, which last as long as the process.
@@ -362,7 +271,7 @@ def batch_convolutions_on_meshes() -> None:
 def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractContextManager]) -> None:
     """Lets JAX transpose each `shard_map` and `pmap` within `block(its axes)`, which no rule of its body could tell."""
     from jax._src import shard_map
-    from jax._src.interpreters import ad, pxla
+    from jax._src.interpreters import ad
 
     def wrap(primitive: Any, axes_of: Callable[..., frozenset]) -> None:
         rules = ad.primitive_transposes if primitive in ad.primitive_transposes else ad.fancy_transposes  # from 0.10
@@ -378,9 +287,7 @@ def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractCont
     if hasattr(ad, "vjp_node"):  # in 0.12, a twin that keeps the rule which it found at the first gradient
         maps.append(ad.vjp_node(shard_map.shard_map_p))
     for primitive in maps:
-        wrap(primitive, lambda *_, **parameters: frozenset(manual_axes(parameters)))
-    if hasattr(pxla, "xla_pmap_p"):  # until 0.10; later a `pmap` is a `shard_map`
-        wrap(pxla.xla_pmap_p, lambda parameters, *_: frozenset([parameters["axis_name"]]))
+        wrap(primitive, lambda *_, **parameters: frozenset(parameters["newly_manual_axes"]))
 
 
 def wrap_attention(wrapper: Callable) -> None:
@@ -417,9 +324,3 @@ _TRACED_SIZE = re.compile(
 def is_about_traced_size(error: BaseException) -> bool:
     """Whether an error is that of a traced shape, slice or key. Only its text shows that, in all versions."""
     return type(error) in (TypeError, IndexError) and _TRACED_SIZE.search(str(error)) is not None
-
-
-def offer_enable_x64() -> None:
-    """Adds `jax.enable_x64`, which jax-privacy calls and JAX has from 0.8."""
-    if not hasattr(jax, "enable_x64"):
-        vars(jax)["enable_x64"] = vars(jax.experimental)["enable_x64"]

@@ -4,9 +4,8 @@ import dataclasses
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
-from jax.extend.core import Jaxpr
+from jax.extend.core import Jaxpr, jaxprs_in_params
 
-from jfed._jax import compatibility
 from jfed._jax.axes import Grouped, Labels, Operation
 
 PALLAS = "pallas_call"
@@ -62,7 +61,10 @@ def pallas_parameters(op: Operation, shapes: Sequence[tuple[int, ...]]) -> dict[
     for labels, shape in zip(pallas(op) or (), shapes, strict=True):
         lengths |= zip(labels, shape, strict=True)
     shorter = tuple(lengths.get(axis, length) for axis, length in enumerate(grid.grid))
-    blocks = tuple(map(compatibility.pallas_block_of, grid.block_mappings, shapes))
+    blocks = tuple(
+        dataclasses.replace(block, array_aval=block.array_aval.update(shape=shape))
+        for block, shape in zip(grid.block_mappings, shapes, strict=True)
+    )
     results = zip(op.params["out_avals"], shapes[grid.num_inputs :], strict=True)
     return {
         "grid_mapping": dataclasses.replace(grid, grid=shorter, block_mappings=blocks),
@@ -87,7 +89,7 @@ def _reads_number(body: Jaxpr, axis: int) -> bool:
     for eqn in body.eqns:
         if eqn.primitive.name in ("program_id", "num_programs") and eqn.params["axis"] == axis:
             return True
-        within = compatibility.jaxprs_in_params(eqn.params)
+        within = jaxprs_in_params(eqn.params)
         if eqn.primitive.name == "prng_random_bits" or any(_reads_number(x, axis) for x in within):
             return True
     return False

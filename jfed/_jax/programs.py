@@ -8,15 +8,15 @@ import jax.numpy as jnp
 from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
-from jfed._jax import bodies, compatibility, transfers
+from jfed._jax import bodies, transfers
 
 
 def bound(eqn: Any, values: Sequence) -> list:
     """The results of one operation on `values`. In a trace it keeps the line that wrote it, and the names around it."""
-    functions, parameters = compatibility.arguments_of_bind(eqn)
+    parameters = eqn.primitive.get_bind_params(eqn.params)
     names = source_info_util.current_name_stack() + eqn.source_info.name_stack
     with source_info_util.user_context(eqn.source_info.traceback, name_stack=names):
-        result = eqn.primitive.bind(*functions, *values, **parameters)
+        result = eqn.primitive.bind(*values, **parameters)
     return result if eqn.primitive.multiple_results else [result]
 
 

@@ -242,7 +242,7 @@ def _loaded(key: str, traced: Any, device: jax.Device) -> Future | None:
                 raise TypeError("its results have other types")
             return executable
         except Exception:  # it is built again
-            with jax.default_device(device), compatibility.x64(has_x64):
+            with jax.default_device(device), jax.enable_x64(has_x64):
                 return _built(key, traced, device).result()
 
     is_terminal, loaded = os.isatty(2), _on_a_thread(load)

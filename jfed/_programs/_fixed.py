@@ -13,7 +13,6 @@ from typing import Any
 import jax
 
 from jfed import _cpu, _marks, _validate, messages
-from jfed._jax import compatibility
 
 _Answers = dict[int, tuple[Any, dict]]  # by the id of a function: the function, and what is known about it
 
@@ -99,7 +98,7 @@ def _inlined(function: Callable, batch: int | None, args: tuple, kwargs: dict) -
         finally:
             _validate.BATCH.reset(before)
 
-    jitted = jax.jit(call, inline=compatibility.INLINE)
+    jitted = jax.jit(call, inline=jax.Inline.JAX_EARLY)
     try:
         jitted.trace(*args, **kwargs)
     except messages.ResultInDoubt:  # which may be raised only once

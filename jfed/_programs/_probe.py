@@ -153,7 +153,7 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
     floats = [v.aval.dtype for eqn in program.eqns for v in eqn.outvars if hasattr(v.aval, "dtype")]
     floats = [dtype for dtype in floats if jnp.issubdtype(dtype, jnp.floating)]
     tolerance = max([1e-4, *(8 * float(jnp.finfo(dtype).eps) for dtype in floats)])  # above rounding
-    with compatibility.x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
+    with jax.enable_x64(x64), jax.default_device(_machine.cpu()), np.errstate(all="ignore"), jax.debug_nans(False):
         consts = [_fill(draw, jax.typeof(c)) if isinstance(c, jax.core.Tracer) else _copy(c) for c in program.consts]
         run = jax.jit(jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts)), compiler_options=_SOON)
         others = [None if i in which else _fill(draw, shape) for i, shape in enumerate(shapes)]

@@ -54,7 +54,6 @@ class _Lookups(passes.Analysis[bool]):
             by_row = name != "gather" or eqn.params["dimension_numbers"].start_index_map[:1] == (0,)
             if by_row and eqn.params["slice_sizes"][0] == 1:
                 self.rows.add(operations.of(eqn).shapes[0][0])
-        is_whole_slice = name == "slice" and eqn.invars[0].aval == eqn.outvars[0].aval  # as in JAX 0.7
-        is_indexing = name in _STILL_ID or is_whole_slice or bool(operations.kind(eqn) & Kind.VIEW)
+        is_indexing = name in _STILL_ID or bool(operations.kind(eqn) & Kind.VIEW)
         is_id = all(operands[1:]) if name == "select_n" else any(operands)
         return [is_indexing and is_id] * len(eqn.outvars)

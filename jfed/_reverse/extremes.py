@@ -38,10 +38,8 @@ def _jvp(primals: Sequence, tangents: Sequence, **parameters: Any) -> tuple:
         holds = x == jnp.expand_dims(result, places)
         return total(jnp.where(holds, ad.instantiate_zeros(tangent), 0)) / jnp.maximum(total(holds.astype(x.dtype)), 1)
 
-    results = _extreme.bind(*primals, **parameters)
-    if _extreme.multiple_results:
-        return results, list(map(tangent_of, results, primals, tangents))
-    return results, tangent_of(results, *primals, *tangents)
+    result = _extreme.bind(*primals, **parameters)
+    return result, tangent_of(result, *primals, *tangents)
 
 
 def _batch(*given: Any, plain: Primitive, **parameters: Any) -> tuple:
@@ -49,10 +47,9 @@ def _batch(*given: Any, plain: Primitive, **parameters: Any) -> tuple:
 
 
 _extreme = Primitive("jfed_extreme")
-_extreme.multiple_results = lax.pmax_p.multiple_results  # in older versions, such as 0.7
 _extreme.def_impl(_plain)
 _extreme.def_effectful_abstract_eval(lambda *avals, plain, **parameters: plain.abstract_eval(*avals, **parameters))
 operations.declare(_extreme, operations.Row(operations.Kind.COLLECTIVE, plain=_plain))
-mlir.register_lowering(_extreme, mlir.lower_fun(_plain, multiple_results=_extreme.multiple_results))
+mlir.register_lowering(_extreme, mlir.lower_fun(_plain, multiple_results=False))
 ad.primitive_jvps[_extreme] = _jvp
 batching.fancy_primitive_batchers[_extreme] = _batch

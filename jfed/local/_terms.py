@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import get_opaque_trace_state
 from jax.interpreters import ad
 
 from jfed import tree
-from jfed._jax import compatibility
 from jfed._programs import _nan
 from jfed.core import Shared, Tree
 
@@ -52,12 +52,12 @@ class Log:
     """The terms of further phases. Those of a phase within a `cond` or a loop cannot leave it, and are left out."""
 
     def __init__(self) -> None:
-        self._trace = compatibility.trace_state()
+        self._trace = get_opaque_trace_state()
         self.phases: list[Terms] = []
 
     def add(self, terms: Terms) -> None:
         """Takes those of one phase."""
-        if terms and compatibility.trace_state() == self._trace:
+        if terms and get_opaque_trace_state() == self._trace:
             self.phases.append(terms)
 
     def means(self) -> dict[str, jax.Array]:

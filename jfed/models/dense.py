@@ -23,7 +23,7 @@ from jax.interpreters import ad, batching, mlir
 
 from jfed._jax import operations
 from jfed._jax.axes import by_letters
-from jfed._xla_cpu import DIVISIONS_STAY, computed_once, placed_alike
+from jfed._xla_cpu import APPLIED, computed_once, placed_alike
 
 FEW = 16  # rows; with more, registers cannot hold one number per row and the product is faster
 
@@ -58,7 +58,7 @@ def _outer_product(x: jax.Array, dy: jax.Array) -> jax.Array:
 
 
 def _outer_sum(x: jax.Array, dy: jax.Array) -> jax.Array:
-    if not DIVISIONS_STAY:
+    if not APPLIED:
         return _outer_product(x, dy)
     x, dy = computed_once(x), computed_once(dy)
     return sum(x[..., b, :, None] * dy[..., b, None, :] for b in range(x.shape[-2]))

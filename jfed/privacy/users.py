@@ -25,7 +25,6 @@ import numpy as np
 import optax
 
 from jfed import _machine, _origins, _tangents, _validate, tree
-from jfed._jax import compatibility
 from jfed._training import _chains, _keys, _secrets
 from jfed._training._influence import OwnNoise, with_noise
 from jfed.core import Cohort, Shared, Summation, Tree
@@ -327,5 +326,4 @@ def _on_host() -> Iterator[None]:
 
 
 def _toeplitz() -> Any:
-    compatibility.offer_enable_x64()
     return _machine.optional("jax_privacy.matrix_factorization.toeplitz", "privacy")

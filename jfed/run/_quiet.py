@@ -15,9 +15,9 @@ from unittest import mock
 
 import jax
 import numpy as np
+from jax.extend.core import get_opaque_trace_state
 
 from jfed import messages
-from jfed._jax import compatibility
 from jfed._user_code import _variables
 
 _READERS = "__bool__", "__float__", "__int__", "__format__", "__array__", "item", "tolist"
@@ -31,10 +31,10 @@ def traces(*, always: bool = False) -> Iterator[None]:
 
     With `always`, it does not for real values either.
     """
-    outside, noted = compatibility.trace_state(), set[tuple[str, int]]()
+    outside, noted = get_opaque_trace_state(), set[tuple[str, int]]()
 
     def is_quiet() -> bool:
-        return always or compatibility.trace_state() != outside
+        return always or get_opaque_trace_state() != outside
 
     with contextlib.ExitStack() as patches, _is_quiet(True):
         for owner, name in ((builtins, "print"), (sys, "breakpointhook"), (pdb, "set_trace")):

@@ -77,8 +77,7 @@ def test_a_defence_agrees_with_numpy(name):
 @pytest.mark.parametrize("name", DEFENCES)
 def test_in_double_precision_it_agrees_to_twelve_digits(name):
     x, weights, ids = (array[:2] for array in ROUNDS)
-    home = jax if hasattr(jax, "enable_x64") else jax.experimental
-    with home.enable_x64(True):
+    with jax.enable_x64(True):
         run = jax.jit(functools.partial(first_round, DEFENCES[name][0], model=as_tree(plain.MODEL)))
         for rows, amounts, clients in zip(x.astype(float), weights.astype(float), ids, strict=True):
             here = slots_by_id(amounts, clients)

@@ -224,7 +224,6 @@ def test_two_views_in_one_batch_are_measured_with_their_mask():
         with_views()
 
 
-@pytest.mark.skipif(jax.__version_info__ < (0, 10), reason="older versions divide by a count of 1")
 def test_without_a_penalty_the_program_is_that_of_jax():
     def gradient(vjp):
         return lambda params: vjp(measured, params)[1](1.0)

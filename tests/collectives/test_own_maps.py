@@ -30,15 +30,10 @@ def loss(tree):
     return sum(jnp.sin(x).sum() for x in jax.tree.leaves(tree))
 
 
-def psum_by_leaf(tree, axis_name):
-    """JAX 0.7 cannot transpose the `psum` of a tree in which only some leaves have tangents."""
-    return jax.tree.map(lambda x: lax.psum(x, axis_name), tree)
-
-
 @functools.cache
 def results(kind, name):
     """The sums, their gradient around the map, and that of a leaf inside it; `lax.psum` has no name."""
-    all_reduce = collectives.replicated(reduces.options_for(name, 4)) if name else psum_by_leaf
+    all_reduce = collectives.replicated(reduces.options_for(name, 4)) if name else lax.psum
 
     def summed(tree):
         return all_reduce(tree, "data")

@@ -458,8 +458,6 @@ def test_zeros_tiny_numbers_and_holes_decode_to_what_they_are(name):
     assert not row.keeps_zero or not drawn(name)["zeros"].any()
     for kind in ("all equal", "nearly nothing"):
         assert np.isfinite(drawn(name)[kind]).all(), kind
-    if jax.__version_info__ < (0, 11):  # XLA:CPU then loses a NaN in the extremes of thousands of arrays at once
-        return
     for kind in ("a NaN", "an infinity"):  # of random coordinates, if its own is among them
         seen = ~np.isfinite(drawn(name)[kind]).all(1)
         assert np.all(seen == (True if row.sees_all else drawn(name)["normal"][: len(seen), HOLE] != 0)), kind

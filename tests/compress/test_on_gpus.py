@@ -12,7 +12,7 @@ import pytest
 from helpers.cases import cases
 
 from jfed import collectives, compress, mesh
-from jfed._jax import bodies, compatibility
+from jfed._jax import bodies
 from jfed.compress import _select
 
 pytestmark = pytest.mark.usefixtures("pretended_gpu")
@@ -48,7 +48,7 @@ def test_the_search_finds_what_a_stable_sort_does(size, dtype):
     normal = rng.normal(size=size).astype(dtype)
     neighbours = 1 + np.finfo(dtype).eps * rng.permutation(size).astype(dtype)
     odd = np.where(rng.random(size) < 0.1, rng.choice([np.inf, -np.inf, 1e-30, 0.0], size), normal).astype(dtype)
-    with compatibility.x64(dtype == "float64"):
+    with jax.enable_x64(dtype == "float64"):
         search = jax.jit(lambda x, k: _select.among_largest(x, k))
         for x in (normal, normal.round(), neighbours, odd, 0 * normal):
             for k in (1, size // 3, size):

@@ -168,7 +168,7 @@ def test_calls_that_overlap_keep_no_more_than_was_reserved():
 
 
 def test_float64_may_be_switched_on_for_the_calling_thread_alone():
-    with (jax if hasattr(jax, "enable_x64") else jax.experimental).enable_x64(True):
+    with jax.enable_x64(True):
         state, _ = new_round()(first_state() + np.float64(1e-9), np.arange(2))
     assert np.asarray(state)[0, 0] == 2e-9
 

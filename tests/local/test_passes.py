@@ -56,7 +56,6 @@ def test_a_pass_counts_only_for_the_layers_that_it_uses_and_only_if_it_is_differ
     np.testing.assert_allclose(gradient["b"].value, 30 - VIEWS[0])
 
 
-@pytest.mark.skipif(jax.__version_info__ < (0, 10), reason="older versions divide a single pass by 1")
 def test_a_single_pass_has_the_program_of_jax():
     def once(params):
         old = params["a"].value

@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jfed import models
-from jfed._xla_cpu import DIVISIONS_STAY
+from jfed._xla_cpu import APPLIED
 from jfed.models import dense, linear
 
 
@@ -125,7 +125,7 @@ def test_a_precision_asked_for_around_it_holds():
     assert "precision = [HIGHEST, HIGHEST]" in jax.jit(f).lower(*draw(5)).as_text()
 
 
-@pytest.mark.parametrize(("rows", "products"), [(10, 1 if DIVISIONS_STAY else 2), (40, 2)])
+@pytest.mark.parametrize(("rows", "products"), [(10, 1 if APPLIED else 2), (40, 2)])
 def test_a_small_batch_has_no_product_for_the_kernel_in_a_step_of_a_flax_model(rows, products):
     model = models.from_nnx(lambda rngs: nnx.Linear(7, 3, rngs=rngs))
     params = jax.eval_shape(model.init, jax.random.key(0))

@@ -23,7 +23,7 @@ from helpers.own_models import (
 )
 
 from jfed import analysis, checkpoint, collectives, data, mesh, messages, models, parallel, run, tree
-from jfed._jax import bodies, compatibility
+from jfed._jax import bodies
 from jfed.parallel import schedules
 
 KEY = jax.random.key(0)
@@ -54,7 +54,7 @@ def test_three_steps_of_adam_equal_those_of_one_device(name, where):
 def test_resnet_20_equals_one_device_in_double_precision(where):
     """Its nineteen normalisations over eight images amplify the rounding of float32."""
     net, (sizes, options) = models.resnet(20, (8, 8, 3), 3, norm="batch"), MESHES[where]
-    with compatibility.x64(True):
+    with jax.enable_x64(True):
         model = net._replace(init=lambda key: jax.tree.map(jnp.float64, net.init(key)))
         batch = own_models.IMAGES | {"x": own_models.IMAGES["x"].astype(float)}
         assert_trains_as_one_device(model, batch, sizes, **options)

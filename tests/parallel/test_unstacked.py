@@ -191,8 +191,7 @@ def one_device(model, batch, optimizer):
 
 @pytest.mark.slow
 def test_a_mesh_trains_in_double_precision():
-    home = jax if hasattr(jax, "enable_x64") else jax.experimental
-    with home.enable_x64(True):
+    with jax.enable_x64(True):
         params = jax.tree.map(np.float64, PARAMS)
         layered, optimizer = MODEL._replace(init=lambda key: jax.tree.map(jnp.asarray, params)), optax.lamb(0.02)
         batch = {"x": np.arange(8)[:, None], "y": np.arange(8)[:, None] % 5}

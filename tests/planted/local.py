@@ -55,7 +55,7 @@ FAULTS = [
     Fault(
         "terms: those within a cond are kept",
         "jfed/local/_terms.py",
-        "if terms and compatibility.trace_state() == self._trace:",
+        "if terms and get_opaque_trace_state() == self._trace:",
         "if terms:",
         "tests/algorithms/test_phases.py -k within_a_cond",
     ),

@@ -97,7 +97,7 @@ FAULTS = [
     Fault(
         "debug: print shows tracers",
         "jfed/run/_quiet.py",
-        "always or compatibility.trace_state() != outside",
+        "always or get_opaque_trace_state() != outside",
         "always",
         "tests/run/test_debugging.py -k real_values_once",
     ),

@@ -81,7 +81,7 @@ class Jitted:
 
     def __init__(self, function: Callable, donate: int | None, inline: bool):
         given_up = () if donate is None else (donate,)
-        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline and compatibility.INLINE)
+        self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline and jax.Inline.JAX_EARLY)
         self._donate = donate
         self._plans: dict[Any, Plan] = {}
         self._uncut: set[tuple] = set()
@@ -190,7 +190,7 @@ class _JittedRound(Jitted):
 
     def __init__(self, round_fn: Callable):
         super().__init__(_purity.checked(entered(round_fn)), None, inline=True)
-        self._within_round = jax.jit(round_fn, inline=compatibility.INLINE)
+        self._within_round = jax.jit(round_fn, inline=jax.Inline.JAX_EARLY)
         self._made_of = (round_fn,)
 
     def clear_cache(self) -> None:

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed._cpu._cores.spares import Spares
-from jfed._jax import compatibility, transfers
+from jfed._jax import transfers
 from jfed._programs import _executables
 from jfed._programs._executables import shape_of
 
@@ -41,7 +41,7 @@ class Program:
         donated: Sequence[bool] = (),
         copies: int = 1,
     ):
-        whole = jax.jit(_with_own_results(function), inline=compatibility.INLINE)
+        whole = jax.jit(_with_own_results(function), inline=jax.Inline.JAX_EARLY)
         found, count = list(map(shape_of, whole.trace(*shapes).out_info)), len(internal)
         self._spares = spares
         in_spares = [(i >= count or internal[i]) and self._spares.reserve(x, copies) for i, x in enumerate(found)]

@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _machine, _marks, _reverse, compress, tree
-from jfed._jax import compatibility
 from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
 from jfed._training._influence import OwnNoise, as_arrived, as_trained, outside_steps
@@ -239,9 +238,9 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
     whole = ClientWork(
         work.steps,
         # Client maps trace these several times; behind `jit` the work itself is traced once.
-        start=jax.jit(start, inline=compatibility.INLINE),
-        step=jax.jit(step, inline=compatibility.INLINE),
-        finish=jax.jit(finish, inline=compatibility.INLINE),
+        start=jax.jit(start, inline=jax.Inline.JAX_EARLY),
+        step=jax.jit(step, inline=jax.Inline.JAX_EARLY),
+        finish=jax.jit(finish, inline=jax.Inline.JAX_EARLY),
         send=(lambda shared, client, carry: _send(side, shared, client, carry)[0]) if apart else None,
         receive=functools.partial(_receive, side, combination) if apart else None,
         by_example=work.by_example,

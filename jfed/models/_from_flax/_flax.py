@@ -21,7 +21,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed._jax import compatibility
 from jfed._validate import takes
 from jfed.core import Tree
 
@@ -52,7 +51,7 @@ def check_linen() -> None:
 
 
 def _misfit(error: Exception) -> ImportError:
-    cure = compatibility.command_for_flax()
+    cure = "pip install --upgrade flax"
     try:
         found = f"flax {importlib.metadata.version('flax')} does not work with jax {jax.__version__}"
     except importlib.metadata.PackageNotFoundError:

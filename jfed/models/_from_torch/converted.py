@@ -18,7 +18,7 @@ import torch
 
 from jfed import _cpu, _marks, _reverse, _stopwatch, _torch, _validate, messages, tree
 from jfed._distributed import _closures
-from jfed._jax import compatibility, programs
+from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models._attention import of_jax
 from jfed.models._from_torch import (
@@ -357,7 +357,7 @@ class Converted:
             outputs, new = found(self._fixed | arrays, *others)
             return outputs[:count], new
 
-        return _Exported(found, structures[-1], compute, jax.jit(compute, inline=compatibility.INLINE))
+        return _Exported(found, structures[-1], compute, jax.jit(compute, inline=jax.Inline.JAX_EARLY))
 
     def _graph(self, training: bool, shapes: Shapes) -> graph.Graph:
         return self._exported(training, shapes).graph

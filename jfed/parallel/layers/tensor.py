@@ -52,7 +52,6 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 @jax.custom_vjp
 def _product(x: jax.Array, kernel: jax.Array) -> jax.Array:
-    # XLA:CPU of jax 0.7 multiplies bfloat16 only as matrices.
     rows = x.reshape(-1, x.shape[-1])
     y = jnp.matmul(rows, kernel.astype(x.dtype), preferred_element_type=jnp.float32)
     return y.reshape(*x.shape[:-1], kernel.shape[-1])
