@@ -17,6 +17,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr
 from jfed import _marks
 from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
+from jfed._training import _draws
 from jfed._training._declaration import UPDATE, Declaration, Message
 from jfed._training._optimizer import nodes
 from jfed.core import ClientWork, Cohort, Shared, Tree
@@ -190,6 +191,8 @@ def handles_noise(gradient_fn: Callable) -> Callable:
 class OwnNoise(NamedTuple):
     """The state of an uplink whose noise covers one message in a round."""
 
+    generator = "normal"  # type: ignore[misc]
+
     @classmethod
     def refuse_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
         """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider."""
@@ -198,3 +201,6 @@ class OwnNoise(NamedTuple):
                 f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee. "
                 f"{cure[:1].upper()}{cure[1:]}."
             )
+
+
+_draws.Drawing.register(OwnNoise)

@@ -18,7 +18,7 @@ from jfed.core import Cohort, Shared, Tree
 SERVER, UPLINK, NO_CLIENT, CLOCK, STOPWATCH, PUBLIC, TEACH, DOWNLINK, NOISE, ADAPTERS, EXCHANGES, INVITATIONS, GRID = (
     2**31 - i for i in range(1, 14)
 )
-OWN_NOISE, LINKS = GRID - 1, GRID - 2
+OWN_NOISE, LINKS, SENT = GRID - 1, GRID - 2, GRID - 3
 
 
 def of_round(key: jax.Array, t: jax.Array | int) -> jax.Array:

@@ -2,6 +2,7 @@
 
 import abc
 import functools
+import inspect
 import re
 import types
 from collections.abc import Callable
@@ -13,7 +14,7 @@ import optax
 from optax.contrib import ScheduleFreeState
 
 from jfed import _axis, _reverse, _validate, messages, tree
-from jfed._training import _effects, _keys
+from jfed._training import _callers, _draws, _effects, _keys
 from jfed.core import Tree
 
 _ASKS_FOR_MORE = re.compile(
@@ -58,6 +59,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
     optimizer = optax.with_extra_args_support(given)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        state, replaced = _draws.numbered(state)
         try:
             returned = optimizer.update(updates, state, params, **extra_args)
         except (TypeError, ValueError, AttributeError) as error:
@@ -78,7 +80,7 @@ def transform_of(where: str, name: str, given: Any) -> optax.GradientTransformat
             refuse_messages(
                 f"{where}({name})", updates, "this optimizer returns a compressed message instead of a parameter update"
             )
-        return updates, state
+        return updates, _draws.restored(state, replaced)
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
 
@@ -100,6 +102,20 @@ def links(transform: Any) -> list[Callable]:
     held = [cell.cell_contents for cell in update.__closure__]
     parts = jax.tree.leaves(held, is_leaf=lambda node: isinstance(node, optax.GradientTransformation))
     return [link for part in parts if not isinstance(part, str) for link in links(part)]
+
+
+def is_scaled_afterwards(update: Callable) -> bool:
+    """Whether a chain that is calling this `update` multiplies its result, as an optimizer does by its rate."""
+    scaling = optax.scale(1.0).update.__code__, optax.scale_by_schedule(optax.constant_schedule(1.0)).update.__code__
+    for held in _callers.containers():
+        parts = [part[-1] if isinstance(part, tuple) and part else part for part in held]  # as in `optax.named_chain`
+        parts = [part for part in parts if inspect.isfunction(getattr(part, "update", part))]
+        chain = [link for part in parts for link in links(part)]
+        later = chain[chain.index(update) + 1 :] if update in chain else []
+        for link in (link for link in later if getattr(link, "__code__", None) in scaling):
+            if not any(isinstance(x.cell_contents, int | float) and x.cell_contents == 1 for x in link.__closure__):
+                return True
+    return False
 
 
 @functools.cache

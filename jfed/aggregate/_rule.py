@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _reverse, _validate, tree
-from jfed._training import _chains
+from jfed._training import _draws, _keys
 from jfed.aggregate._rows import Traits, check_stack, slots, tell_left_out, with_traits
 from jfed.aggregate.coordinates import median
 from jfed.core import Tree
@@ -42,13 +42,13 @@ class Round:
         return jnp.sum(self.present, dtype=jnp.int32)
 
     def key_for(self, where: str) -> jax.Array:
-        """The key, which a random rule needs; each rule in a chain or a partition gets its own."""
+        """The key, which a random rule needs; each group of a partition gets its own."""
         if self.key is None:
             raise ValueError(
                 f"{where}(key=None): this aggregator draws random numbers and needs a key. Call its update with "
                 "key=jax.random.key(seed)."
             )
-        return _chains.own_key(self.key)
+        return _draws.own_key(self.key, self.stack)
 
 
 class Decision(NamedTuple):
@@ -125,7 +125,7 @@ def clipping_factors(norms: jax.Array, max_norm: float | jax.Array) -> jax.Array
 
 def with_noise(aggregate: Tree, key: jax.Array, deviation: float | jax.Array) -> Tree:
     """Adds independent Gaussian noise to each number."""
-    keys = optax.tree.split_key_like(key, aggregate)
+    keys = optax.tree.split_key_like(jax.random.fold_in(key, _keys.NOISE), aggregate)  # not that of other links
     return jax.tree.map(lambda x, own: x + deviation * jax.random.normal(own, x.shape, x.dtype), aggregate, keys)
 
 

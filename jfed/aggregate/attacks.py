@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _reverse, _validate, tree
-from jfed._training import _chains
+from jfed._training import _draws
 from jfed.aggregate._rows import (
     alike,
     check_number,
@@ -74,7 +74,7 @@ def attacked(
     def update_fn(stack, state, params=None, *, weights, ids=None, key=None, **extra_args):
         check_stack(stack)
         ids = slots(weights) if ids is None else ids
-        attack_key, inner_key = (None, None) if key is None else jax.random.split(_chains.own_key(key))
+        attack_key, inner_key = (None, None) if key is None else jax.random.split(_draws.own_key(key, stack))
         present, malicious = weights > 0, malicious_among(is_malicious, ids, extra_args.get("round"))
         if has_state:
             roles = {"malicious": present & malicious, "honest": present & ~malicious, "ids": ids, "key": attack_key}

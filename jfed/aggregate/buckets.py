@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _origins, _validate, tree
-from jfed._training import _chains, _keys
+from jfed._training import _draws, _keys
 from jfed.aggregate._rows import check_stack, mixed, shares, slots, telling_of_members, traits, with_traits
 from jfed.core import Tree
 
@@ -59,7 +59,7 @@ def bucketing(aggregator: optax.GradientTransformation, size: int) -> optax.Grad
                 "key=jax.random.key(seed)."
             )
         ids = slots(weights) if ids is None else ids
-        bucket_key, inner_key = jax.random.split(_chains.own_key(key))
+        bucket_key, inner_key = jax.random.split(_draws.own_key(key, stack))
         members = _buckets(bucket_key, weights > 0, ids, size)
         each = jnp.sum(members, axis=1, dtype=float)
         parts = jax.vmap(shares)(members.astype(float))

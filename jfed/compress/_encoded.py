@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 import jax
 import jax.numpy as jnp
 
-from jfed._training import _chains, _optimizer
+from jfed._training import _callers, _optimizer
 from jfed.core import Tree
 
 IF_TAKEN_APART = "if taken apart"
@@ -98,15 +98,13 @@ class Encoded:
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _refuse_arithmetic
 
     def _refuse_optax(self) -> None:
-        handler = _chains.handler(__name__)
+        handler = _callers.handler(__name__)
         if handler is not None:
             _refuse(handler, self)
 
 
 def _flatten(node: Encoded) -> tuple[tuple, tuple]:
-    handler = _chains.handler(__name__)
-    if handler is not None and handler.is_identity:  # it gets no array, since a factor of 1.0 would make codes floats
-        return (), (node,)
+    handler = _callers.handler(__name__)
     if handler is not None and handler.is_link and not handler.only_reads and not _stays_valid(node, handler.name):
         _refuse(handler, node)
     if IF_TAKEN_APART in vars(node):
@@ -115,7 +113,7 @@ def _flatten(node: Encoded) -> tuple[tuple, tuple]:
 
 
 def _unflatten(static: tuple, children: Any) -> Encoded:
-    return Encoded(*children, *static) if children else static[0]
+    return Encoded(*children, *static)
 
 
 def _flatten_with_keys(node: Encoded) -> tuple[tuple, tuple]:
@@ -136,7 +134,7 @@ def _stays_valid(node: Encoded, link: str) -> bool:
     return link in ("scale", "scale_by_schedule") and node.decoder.linear and not node.rest
 
 
-def _refuse(handler: _chains.Handler, node: Encoded) -> NoReturn:
+def _refuse(handler: _callers.Handler, node: Encoded) -> NoReturn:
     raise ValueError(
         f"optax.{handler.name} needs arrays, but gets a message compressed by {node.decoder.name}. Put "
         "compress.decoded() directly after the compressor, as in optax.chain(compressor, compress.decoded()). In an "

@@ -11,7 +11,7 @@ import optax
 
 from jfed import _origins, _validate, tree
 from jfed._distributed import _explicit
-from jfed._training import _chains, _optimizer
+from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
 from jfed.compress import _rounding
 from jfed.compress.message import decode, nodes
@@ -71,7 +71,7 @@ def error_feedback(
         whole = jax.tree.map(
             lambda g, e: g + (decay * e if jnp.issubdtype(e.dtype, jnp.floating) else e), updates, state.residual
         )
-        message, inner = compressor.update(_to_send(whole, updates), state.compressor, params, **extra_args)
+        message, inner = compressor.update(optax.tree.cast_like(whole, updates), state.compressor, params, **extra_args)
         _check("error_feedback", message, inner, refuse)
         residual = _left(whole, decode(message), state.residual)
         return _rounding.unread(message), FeedbackState(residual, inner)
@@ -110,7 +110,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
 
     def update_fn(updates, state, params=None, **extra_args):
         updates = decode(updates)
-        change = _to_send(jax.tree.map(jnp.subtract, updates, state.known), updates)
+        change = optax.tree.cast_like(jax.tree.map(jnp.subtract, updates, state.known), updates)
         message, inner = compressor.update(change, state.compressor, params, **extra_args)
         _check("ef21", message, inner, refuse)
         known = jax.tree.map(lambda k, m: (k + m).astype(k.dtype), state.known, decode(message))
@@ -179,7 +179,7 @@ def momentum_correction(
         updates = decode(updates)
         u = jax.tree.map(lambda u, g: momentum * u + g, state.velocity, updates)
         v = jax.tree.map(jnp.add, state.residual, u)
-        message, inner = compressor.update(_to_send(v, updates), state.compressor, params, **extra_args)
+        message, inner = compressor.update(optax.tree.cast_like(v, updates), state.compressor, params, **extra_args)
         _check("momentum_correction", message, inner, refuse)
         sent = decode(message)
         u = jax.tree.map(lambda u, s, old: jnp.where(jnp.isfinite(u), jnp.where(s != 0, 0, u), old), u, sent, state[0])
@@ -196,12 +196,6 @@ def _zeros(params: Tree) -> Tree:
         return _explicit.zeros_like(p, tree.wide_dtype(p) if floating else jnp.result_type(p))
 
     return jax.tree.map(one, params)
-
-
-def _to_send(sums: Tree, updates: Tree) -> Tree:
-    """The sums, which are more precise than updates in 16 bits unless optax forbids it; the state keeps the rest."""
-    is_narrow = any(jnp.result_type(x).itemsize < 4 for x in jax.tree.leaves(updates))
-    return optax.tree.cast_like(sums, updates) if is_narrow and _chains.must_keep_dtypes() else sums
 
 
 def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:

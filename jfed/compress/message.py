@@ -26,8 +26,7 @@ import optax
 
 from jfed import _machine, _marks, _noise, _origins
 from jfed import tree as _tree
-from jfed._distributed import _explicit
-from jfed._training import _chains, _optimizer
+from jfed._training import _draws, _keys
 from jfed.compress import _rounding, _sharded, seeds
 from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes
 from jfed.core import Tree
@@ -183,8 +182,8 @@ def operator(
 
     `encode` maps an array and its `Source` to `Encoded`. If it `draws` random numbers of the sender, `update` reads
     `key`; if it `shares` random numbers with all senders, `round`. A hash of the update and the parameters replaces
-    the one that is missing; see also `seeded`. Each link of a chain, and each group of `optax.partition`, draws
-    independently.
+    the one that is missing; see also `seeded`. Each group of `optax.partition` draws independently, and in
+    jfed's methods or within `seeded` each transform of a chain does.
 
     Packing is optional: `rest = {"places": places}` costs 32 bits a position. The decoder is not sent. Define its
     function at the top level, and pass shapes as its hashable settings. Error feedback needs `contraction=True`, and an
@@ -197,6 +196,10 @@ def operator(
     `ring:uplink=mine.py:function`. Before training, `compare` checks that its message decodes to the shapes of the
     model.
     """
+    generator = f"{'' if draws else 'shared '}{name if name in _PERMUTING else 'uniform'}"
+
+    def init_fn(params: Tree) -> Tree:
+        return _draws.Draws({generator: ()}) if draws or shares else optax.EmptyState()
 
     @functools.partial(_compiled, static_argnums=3)
     def compressed(updates: Tree, key: jax.Array | None, round: jax.Array | None, source: type[Source]) -> Tree:
@@ -237,19 +240,18 @@ def operator(
 
     def update_fn(updates, state, params=None, *, key=None, round=None, **extra_args):
         is_shared, repeats = round is not None, key is None and (draws or (shares and round is None))
+        if (draws or shares) and not repeats:
+            _draws.refuse_shared(name, generator)
         if draws and key is None:
             key = seeds.of_inputs(name, (updates, params))
         elif shares and not is_shared and key is not None:  # both, since a loop may repeat either
-            round = (seeds.checksum((updates, params)) ^ _noise.words(_chains.own_key(key))).sum(dtype=jnp.uint32)
+            round = (seeds.checksum((updates, params)) ^ _noise.words(_for_a_seed(key))).sum(dtype=jnp.uint32)
         if shares and round is None:
             round = seeds.of_inputs(name, (updates, params), missing="round")[0]
-        generator = name if name in _PERMUTING else "uniform"
-        if draws and name in _PERMUTING:  # it sends its seed, which must not give away the key of any noise before it
-            key = _chains.own_key(key)
-        elif draws:
-            key = _chains.own_key(key, generator)
+        if draws:
+            key = _draws.own_key(_for_a_seed(key) if name in _PERMUTING else key, updates, state)
         if shares:
-            round = seeds.own_round(round, generator)
+            round = _draws.own_round(round, updates, state)
         source = _KeepingAxes if extra_args.get("keeps_axes") else Source
         source = _RoundedInSum if extra_args.get("rounds_in_sum") else source
         source = _repeating(source) if repeats else source
@@ -258,12 +260,15 @@ def operator(
         if shares and not is_shared:
             message = _not_linear(message)
         message = _rounding.closed(_rounding.made_of(updates, message))
-        if is_encoded(message) and message.decoder.name == "over_tree":
-            _check_unmasked()
         # Arrays that are sent unchanged are not converted: JAX would cut numpy's int64 to 32 bits.
         return jax.tree.map(lambda x, sent: sent if is_encoded(sent) else x, updates, message, is_leaf=_as_one), state
 
-    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: optax.EmptyState(), update_fn))
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
+
+
+def _for_a_seed(key: jax.Array) -> jax.Array:
+    """A key for a seed that is sent, which must not give away the key of any noise in the chain."""
+    return jax.random.fold_in(key, _keys.SENT)
 
 
 def _in_stacks(encode: Callable[[jax.Array], Encoded], updates: Tree) -> dict[int, Encoded]:
@@ -325,7 +330,9 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
         return jnp.concatenate([x.reshape(-1).astype(dtype) for x in leaves])
 
     def update_fn(updates, state, params=None, **extra_args):
-        _check_unmasked()
+        for name, own in (("key", _draws.own_key), ("round", _draws.own_round)):  # a vector does not show its group
+            if extra_args.get(name) is not None:
+                extra_args[name] = own(extra_args[name], updates)
         flat, state = chain.update(vector(updates), state, None if params is None else vector(params), **extra_args)
         leaves, structure = jax.tree.flatten(updates, is_leaf=is_running)
         like = tuple(None if is_running(x) else (x.shape, jnp.dtype(x.dtype).name) for x in leaves)
@@ -336,17 +343,6 @@ def over_tree(*links: optax.GradientTransformation) -> optax.GradientTransformat
     return _sharded.on_any_axes(
         optax.GradientTransformationExtraArgs(lambda params: chain.init(vector(params)), update_fn)
     )
-
-
-def _check_unmasked() -> None:
-    """Raises a `ValueError` if `optax.masked` would get the message of a whole tree, which is a single node."""
-    wrappers = _sharded, seeds, _explicit, _optimizer
-    if _chains.meets_a_mask((__name__, "jfed.compress.feedback", *(module.__name__ for module in wrappers))):
-        raise ValueError(
-            "over_tree(...): it makes a single message of the whole model, which optax.masked and optax.partition "
-            "cannot split by parameter. Put compress.decoded() directly after over_tree(...), or remove over_tree to "
-            "compress each array separately."
-        )
 
 
 def _unravel(payload, rest, structure, like):

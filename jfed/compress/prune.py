@@ -16,7 +16,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from jfed import _axis, _origins, _validate, tree
-from jfed._training import _chains
+from jfed._training import _optimizer
 from jfed.compress import _select, _sharded
 from jfed.compress.message import decode
 from jfed.compress.sparse import threshold
@@ -97,7 +97,7 @@ def prune(
                 "prune(...): the updates that it gets have other shapes than the weights. Put prune last in an "
                 "optimizer, as in optax.chain(optax.sgd(1.0), prune(0.5))."
             )
-        if _chains.meets_a_rate():
+        if _optimizer.is_scaled_afterwards(pruning.update):
             raise ValueError(
                 "prune(...): a later optax transform in the chain rescales its updates, so the pruned weights would "
                 "not become zero. Put prune last, as in optax.chain(optax.sgd(1.0), prune(0.5))."
@@ -119,7 +119,8 @@ def prune(
         updates = jax.tree.map(lambda w, u, k: jnp.where(k, u, -w).astype(u.dtype), params, updates, kept)
         return updates, PruneState(state.count + 1, kept)
 
-    return _sharded.on_any_axes(optax.GradientTransformation(init_fn, update_fn))
+    pruning = _sharded.on_any_axes(optax.GradientTransformation(init_fn, update_fn))
+    return pruning
 
 
 @_origins.recorded

@@ -9,7 +9,7 @@ import optax
 from jax import lax
 
 from jfed import _noise, _origins, messages
-from jfed._training import _chains, _keys, _optimizer
+from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 
 
@@ -75,12 +75,6 @@ def of_inputs(name: str, inputs: Tree, missing: str = "key") -> jax.Array:
     """
     _say(name, missing)
     return checksum(inputs)
-
-
-def own_round(round: jax.Array | int, generator: str) -> jax.Array | int:
-    """The round from which the calling link draws what senders share; as `_chains.own_key` is to a key."""
-    earlier = _chains.earlier_draws(f"shared {generator}")
-    return _noise.scramble(_noise.scramble(jnp.asarray(round, jnp.uint32)) + earlier) if earlier else round
 
 
 @functools.partial(jax.jit, inline=True)

@@ -25,7 +25,7 @@ import numpy as np
 import optax
 
 from jfed import _machine, _origins, _tangents, _validate, tree
-from jfed._training import _chains, _keys, _secrets
+from jfed._training import _draws, _keys, _secrets
 from jfed._training._influence import OwnNoise, with_noise
 from jfed.core import Cohort, Shared, Summation, Tree
 
@@ -38,7 +38,6 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
     client differs by at most 2 `clip`, so the guarantee of T rounds is
     `privacy.epsilon(noise=noise / 2, rounds=T, delta=...)`. Methods that send more than an update, such as SCAFFOLD and
     q-FedAvg, refuse it, as does error feedback around it, which sends the noise back; put it before.
-    It must also come before `rand_k` and `rotate` in other groups, whose messages hold a seed that is made of the key.
 
     The noise has standard deviation `noise` times `clip`, the largest norm of an update. An update that is not finite
     counts as zeros, since the server would notice its absence.
@@ -59,7 +58,8 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
             )
         clipped, length = clip_to("local_gaussian", updates, clip)
         clipped = tree.select(jnp.isfinite(length), clipped, tree.zeros(clipped))
-        key = state.key if isinstance(state, _secrets.SecretNoise) else _chains.own_key(key)
+        _draws.refuse_shared("local_gaussian", OwnNoise.generator)
+        key = state.key if isinstance(state, _secrets.SecretNoise) else _draws.own_key(key, updates, state)
         drawn = normal(key, clipped, noise * clip)
         noisy = jax.tree.map(lambda u, c, e: (c + e).astype(u.dtype), updates, clipped, drawn)
         return with_noise(noisy, "local", noise), state

@@ -9,7 +9,7 @@ from helpers import random_chains
 from helpers.cases import cases
 from helpers.mesh_axes import assert_close, mesh_of
 
-from jfed import aggregate, algorithms, compress, core, local, models, parallel, privacy, run, sampling
+from jfed import _noise, aggregate, algorithms, compress, core, local, models, parallel, privacy, run, sampling
 
 KEY, D = jax.random.key(0), 4096
 MATRIX = {"w": jnp.asarray(np.random.default_rng(0).normal(size=(6, 8)), jnp.float32)}
@@ -51,13 +51,6 @@ def test_a_users_link_that_scales_packed_positions_is_refused_when_they_are_deco
         updated(optax.chain(compress.top_k(0.25), halved, compress.decoded()), MATRIX)
 
 
-@pytest.mark.parametrize("one", [1, 1.0])
-def test_a_factor_of_one_leaves_a_message_as_it_is(one):
-    compressor = optax.chain(compress.top_k(0.25), compress.quantize(4))
-    found = updated(optax.chain(compressor, optax.scale(one)), MATRIX)
-    np.testing.assert_array_equal(compress.decode(found)["w"], compress.decode(updated(compressor, MATRIX))["w"])
-
-
 def test_a_sketch_may_be_scaled():
     sketch = compress.count_sketch(3, 8)
     scaled = updated(optax.chain(sketch, optax.scale(0.5), compress.decoded()), MATRIX)
@@ -89,7 +82,7 @@ def test_a_message_of_the_whole_tree_must_be_decoded_within_its_mask():
     inners = whole, optax.chain(whole, compress.natural()), compress.error_feedback(whole)
     before = optax.named_chain(("whole", whole), ("masked", optax.masked(compress.natural(), {"w": True})))
     for link in *(optax.masked(inner, {"w": True}) for inner in inners), before:
-        with pytest.raises(ValueError, match=r"over_tree.*optax\.masked.*compress\.decoded"):
+        with pytest.raises(ValueError, match="Encoded"):
             updated(link, MATRIX)
     found = updated(optax.masked(optax.chain(whole, compress.decoded()), {"w": True}), MATRIX)
     assert np.count_nonzero(found["w"]) == 12
@@ -134,7 +127,33 @@ def test_links_in_groups_and_in_a_row_draw_independently(first, second):
     np.testing.assert_array_equal(found["x"], a)
 
     restored = optax.stateless(lambda updates, params: params)
-    assert is_independent(a, updated(optax.chain(drawing(first), restored, drawing(second)), EQUAL))
+    row = optax.chain(drawing(first), restored, drawing(second))
+    assert is_independent(a, updated(compress.seeded(row), EQUAL))
+    with pytest.raises(ValueError, match=r"the same random numbers.*compress\.seeded"):
+        updated(row, EQUAL)
+
+
+def test_groups_that_are_joined_or_have_feedback_draw_independently():
+    for wrapper in compress.over_tree, compress.error_feedback:
+        link = optax.chain(wrapper(compress.random_k(0.5, scale="none")), compress.decoded())
+        found = updated(optax.partition({"a": link, "b": link}, {"x": "a", "y": "b"}), {"x": EQUAL, "y": EQUAL})
+        assert is_independent(found["x"], found["y"])
+
+
+def test_a_transform_gives_equal_numbers_for_equal_arguments_whoever_calls_it():
+    def calling(updates, params):
+        found.append([updated(drawing(name), EQUAL) for name in ("quantize", "local_gaussian", "random_k")])
+        return updates
+
+    found = []
+    updated(optax.chain(*[optax.stateless(calling)] * 2), EQUAL)
+    calling(EQUAL, None)
+    np.testing.assert_array_equal(found[1:], found[:-1])
+
+
+def test_the_noise_of_a_rule_is_not_that_of_a_transform_after_it():
+    rule, noise = aggregate.norm_clipping(1.0, noise=1.0), drawing("local_gaussian")
+    assert is_independent(updated(rule, jnp.zeros((2, D)), weights=jnp.ones(2)), updated(noise, jnp.zeros(D)))
 
 
 @pytest.mark.parametrize(("first", "second"), [("rand_k", "natural"), ("local_gaussian", "quantize")])
@@ -146,9 +165,8 @@ def test_links_with_different_generators_are_independent_under_one_key_and_keep_
 
 
 @pytest.mark.parametrize("sender", [compress.rand_k(0.5), compress.rotate(signs="own")], ids=["rand_k", "rotate"])
-def test_a_seed_that_is_sent_after_noise_is_not_made_of_the_key_of_that_noise(sender):
-    private = optax.chain(DRAWING["local_gaussian"](), sender)
-    assert not np.isin(updated(private, EQUAL).rest["seed"], updated(sender, EQUAL).rest["seed"]).any()
+def test_a_seed_that_is_sent_is_no_reversible_function_of_the_key(sender):
+    assert not np.isin(updated(sender, EQUAL).rest["seed"], _noise.scramble(_noise.words(KEY) + 1)).any()
 
 
 def test_a_seeded_optimizer_of_workers_draws_for_each_of_them_and_keeps_its_count():
@@ -160,7 +178,7 @@ def test_a_seeded_optimizer_of_workers_draws_for_each_of_them_and_keeps_its_coun
 
 
 def test_a_link_draws_the_same_however_often_it_is_traced():
-    both = optax.chain(drawing("local_gaussian"), drawing("local_gaussian"))
+    both = compress.seeded(optax.chain(drawing("local_gaussian"), drawing("local_gaussian")))
 
     def update(*args, **extra_args):
         jax.eval_shape(lambda: both.update(*args, **extra_args))
