@@ -1,10 +1,8 @@
-"""Shows an interrupt as one line in a notebook and in a script. It stays a `KeyboardInterrupt` that code can catch."""
+"""Shows an interrupt as one line in a notebook. It stays a `KeyboardInterrupt` that code can catch."""
 
 import contextlib
 import os
-import sys
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 
 class _Line(str):
@@ -14,28 +12,14 @@ class _Line(str):
         return [str(self)]
 
 
-class _Hook:
-    """Python's hook for uncaught errors; it leaves all others to the earlier hook."""
-
-    def __init__(self, earlier: Callable[..., Any]):
-        self._earlier = earlier
-
-    def __call__(self, kind: Any, error: BaseException, frames: Any) -> None:
-        line = vars(error).get("_render_traceback_")
-        if isinstance(line, _Line):
-            print(line, file=sys.stderr)
-        else:
-            self._earlier(kind, error, frames)
-
-
 def shorten(interrupt: KeyboardInterrupt, advice: str = "") -> None:
     """Lets an interrupt print one line, unless JFED_TRACEBACK is set. Advice that it has already stays."""
     if os.environ.get("JFED_TRACEBACK"):
         return
     if advice or "_render_traceback_" not in vars(interrupt):
         vars(interrupt)["_render_traceback_"] = _Line(f"Interrupted. {advice}".strip())
-    if not isinstance(sys.excepthook, _Hook):
-        sys.excepthook = _Hook(sys.excepthook)
+    if advice:
+        interrupt.add_note(advice)  # for the traceback of a script
 
 
 @contextlib.contextmanager

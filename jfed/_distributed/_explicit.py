@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
 from jfed import _marks, _validate
-from jfed._jax import compatibility, programs
+from jfed._jax import programs
 from jfed.core import Tree
 
 _GIVEN: dict[AbstractMesh, Mesh] = {}
@@ -246,6 +246,3 @@ def _with_types(mesh: AbstractMesh, function: Callable, args: tuple, specs: Call
     wanted = mirrored_specs(found, ()) if specs is None else specs(found)
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.tree.map(lambda x, spec: typed(x, spec, mesh), found, wanted)
-
-
-compatibility.batch_convolutions_on_meshes()

@@ -8,7 +8,8 @@ import copyreg
 import functools
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -16,7 +17,7 @@ import jax.extend.core
 import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
-from jax.interpreters import batching, mlir, partial_eval
+from jax.interpreters import mlir, partial_eval
 
 # Private modules and attributes, in all versions.
 
@@ -164,6 +165,19 @@ def check_by_program(primitive: Any, program_of: Callable[..., Any]) -> None:
     checkify.error_checks[primitive] = rule
 
 
+def effect_allowed_everywhere() -> Any:
+    """A new kind of effect, which loops, custom derivatives and `jax.checkpoint` accept."""
+    from jax._src import effects
+
+    for allowed in "lowerable", "control_flow_allowed", "custom_derivatives_allowed", "remat_allowed":
+        getattr(effects, f"{allowed}_effects").add_type(_Effect)
+    return _Effect()
+
+
+class _Effect(jax.extend.core.Effect):
+    pass
+
+
 def was_differentiated(eqn: JaxprEqn) -> bool:
     """Whether JAX has recorded an operation while it took a derivative within the program that holds it."""
     from jax._src import source_info_util
@@ -246,26 +260,40 @@ def copies_constants() -> bool:
     return not getattr(jax.config, "jax_use_simplified_jaxpr_constants", True)
 
 
-# Patches, which last as long as the process.
+# Changes of JAX.
+
+_replaced: dict[tuple[int, Any], tuple[int, Any]] = {}  # the number of blocks that are open, and the former entry
+_replacing = threading.Lock()
 
 
-def batch_convolutions_on_meshes() -> None:
-    """Lets JAX `vmap` a convolution's gradient inside `shard_map`, where it names a sharding of no axis."""
-    primitive = jax.lax.conv_general_dilated_p
-    tables: list[Any] = [batching.fancy_primitive_batchers, batching.primitive_batchers]  # the latter until 0.8
-    rules = next((table for table in tables if isinstance(table, dict) and primitive in table), None)
-    if rules is None:
-        return
-    rule = rules[primitive]
+@contextlib.contextmanager
+def _with_entry(table: dict, key: Any, make: Callable[[Any], Any]) -> Iterator[None]:
+    """Sets an entry to `make(former entry or None)` until the last of these blocks, in any thread, has ended."""
+    with _replacing:
+        blocks, former = _replaced.get((id(table), key), (0, table.get(key)))
+        _replaced[id(table), key], table[key] = (blocks + 1, former), make(former)
+    try:
+        yield
+    finally:
+        with _replacing:
+            blocks, _ = _replaced.pop((id(table), key))
+            if blocks > 1:
+                _replaced[id(table), key] = blocks - 1, former
+            elif former is None:
+                del table[key]
+            else:
+                table[key] = former
 
-    def batch(*operands_and_axes: Any, **of: Any) -> Any:
-        sharding: Any = of.get("out_sharding")
-        says_nothing = sharding is not None and not any(sharding.spec)
-        if says_nothing and (rules is batching.primitive_batchers or not sharding.mesh.explicit_axes):
-            of["out_sharding"] = None
-        return rule(*operands_and_axes, **of)
 
-    rules[primitive] = batch
+def with_attention(wrapper: Callable) -> contextlib.AbstractContextManager:
+    """Within this block, `jax.nn.dot_product_attention` calls `wrapper(its XLA implementation, ...)`."""
+    names = vars(sys.modules[jax.nn.dot_product_attention.__module__])
+    return _with_entry(names, "_dot_product_attention_xla", functools.partial(functools.partial, wrapper))
+
+
+def pickling_one_layout() -> contextlib.AbstractContextManager:
+    """Within this block, pickle keeps the usual layout one object, since types compare it by identity."""
+    return _with_entry(copyreg.dispatch_table, type(_usual_layout()), lambda _: lambda layout: (_usual_layout, ()))
 
 
 def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractContextManager]) -> None:
@@ -290,28 +318,8 @@ def wrap_transposes_of_maps(block: Callable[[frozenset], contextlib.AbstractCont
         wrap(primitive, lambda *_, **parameters: frozenset(parameters["newly_manual_axes"]))
 
 
-def wrap_attention(wrapper: Callable) -> None:
-    """Lets `jax.nn.dot_product_attention` call `wrapper(original, ...)` in place of its XLA implementation."""
-    names, name = vars(sys.modules[jax.nn.dot_product_attention.__module__]), "_dot_product_attention_xla"
-    if name in names:
-        names[name] = functools.partial(wrapper, names[name])
-
-
-def allow_callbacks_in_checkpoints() -> None:
-    """Lets `jax.checkpoint` differentiate around an `io_callback`, which then runs once and whose results are kept."""
-    from jax._src import callback, effects
-
-    effects.remat_allowed_effects.add_type(callback.IOEffect)
-
-
-def unpickle_one_layout() -> None:
-    """Lets pickle keep the usual layout one object, in versions whose types have one and compare it by identity."""
-    if _usual_layout() is not None:
-        copyreg.pickle(type(_usual_layout()), lambda layout: (_usual_layout, ()))
-
-
 def _usual_layout() -> Any:
-    return getattr(jax.core.ShapedArray((), jnp.dtype("float32")), "layout", None)
+    return jax.core.ShapedArray((), jnp.dtype("float32")).layout
 
 
 _TRACED_SIZE = re.compile(

@@ -220,7 +220,9 @@ def _built(key: str, traced: Any, device: jax.Device) -> Future:
             executable = compiled()
         if is_as_meant and time.monotonic() - began >= _WORTH_KEEPING:
             with contextlib.suppress(ValueError, NotImplementedError, TypeError, RuntimeError, pickle.PicklingError):
-                _cache.write(key, serialize_executable.serialize(executable)[0])
+                with compatibility.pickling_one_layout():  # else each result of a loaded program has a new type
+                    stored, *_ = serialize_executable.serialize(executable)
+                _cache.write(key, stored)
         return executable
 
     return _on_a_thread(compile_and_keep)
@@ -265,6 +267,3 @@ def _without_false_alarms() -> Iterator[None]:
             os.dup2(stderr.fileno(), 2)
             caught.seek(0)
             stderr.writelines(line for line in caught if b"Target machine feature +prefer-no-" not in line)
-
-
-compatibility.unpickle_one_layout()  # else each result of a loaded program would have a new type

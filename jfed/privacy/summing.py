@@ -12,11 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.experimental import io_callback
 from jax.flatten_util import ravel_pytree
 
 from jfed import _marks, _origins, _tangents, _validate, tree
-from jfed._jax import compatibility
+from jfed._jax import callbacks
 from jfed._training import _secrets
 from jfed._training._summands import Protection, protection_of
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
@@ -259,8 +258,7 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         shapes = _no_masks(count, planned.neighbours + 1) | {"round": np.int32(0)}
         # Runs side by side differ in params or key, and each needs keys of its own.
         run = [x.reshape(-1)[:1] for x in (*jax.tree.leaves(shared.params), jax.random.key_data(shared.key))]
-        compatibility.allow_callbacks_in_checkpoints()
-        found = io_callback(functools.partial(_begin, planned), shapes, _who(clients), _tangents.constant(run))
+        found = callbacks.once(functools.partial(_begin, planned), shapes, _who(clients), _tangents.constant(run))
         return found | {"round": jnp.broadcast_to(found["round"], count)}
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: dict[str, jax.Array]) -> Tree:
@@ -271,7 +269,7 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
             return total, state, {}
         most = rows["sign"].size
         shapes = _no_masks(most) | {"count": np.int32(0)}
-        left = io_callback(functools.partial(_end, most), shapes, rows["round"][0], _who(clients))
+        left = callbacks.once(functools.partial(_end, most), shapes, rows["round"][0], _who(clients))
         return _masked(total, left["key"], -left["sign"], left["count"]), state, {}
 
     return Summation(lambda message: (), prepare, encode, decode, by_clients=True)

@@ -2,7 +2,6 @@
 
 import inspect
 import pickle
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import yaml
 from helpers.comparison_folders import seed, write
 from matplotlib.figure import Figure
 
-from jfed import plot, report
+from jfed import _interrupts, plot, report
 
 
 @pytest.fixture
@@ -53,13 +52,9 @@ def test_a_paper_is_read_by_its_experiments(result, tmp_path):
         report.read_comparison(tmp_path)
 
 
-@pytest.mark.parametrize(("error", "is_short"), [("KeyboardInterrupt", True), ("KeyError", False)])
-def test_an_interrupt_ends_a_script_with_one_line_and_other_errors_keep_their_frames(error, is_short):
-    code = f"""
-from jfed import _interrupts
-_interrupts.shorten(KeyboardInterrupt())
-with _interrupts.in_one_line("Go on."):
-    raise {error}
-"""
-    printed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stderr
-    assert printed == "Interrupted. Go on.\n" if is_short else printed.startswith("Traceback")
+def test_an_interrupt_keeps_its_advice_and_leaves_the_hook_of_python_alone():
+    hook = sys.excepthook
+    with pytest.raises(KeyboardInterrupt) as caught, _interrupts.in_one_line("Go on."):
+        raise KeyboardInterrupt
+    assert caught.value.__notes__ == ["Go on."] and caught.value._render_traceback_() == ["Interrupted. Go on."]
+    assert sys.excepthook is hook

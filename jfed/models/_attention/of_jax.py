@@ -1,7 +1,7 @@
 """Hands the calls of `jax.nn.dot_product_attention` within a model to `attend`.
 
 JAX checks the arguments and computes each block, so the call means what it does outside jfed. Calls that ask for cuDNN
-or for the residual stay JAX's.
+or for the residual stay JAX's, and so do those of other threads. JAX's function is put back when the model returns.
 
 Notation: B examples, T queries, t of them in a block, S keys.
 """
@@ -26,7 +26,7 @@ _KNOWN = {*_BY_POSITION, "kv_seqlen", "scale", "return_residual"}
 
 def recognising(function: Callable, /, *args: Any, **kwargs: Any) -> Any:
     """Calls a function, and hands over the calls within it."""
-    with _is_in_model(True):
+    with _is_in_model(True), compatibility.with_attention(_attention):
         return function(*args, **kwargs)
 
 
@@ -86,6 +86,3 @@ def _formula(
         return output
     is_real = positions[None] < options["q_seqlen"][:, None]  # [B, t]
     return jnp.where(is_real[:, :, None, None], output, 0)
-
-
-compatibility.wrap_attention(_attention)
