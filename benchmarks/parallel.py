@@ -29,7 +29,8 @@ from measuring import in_a_process, in_turns, median_ratio
 
 from jfed import mesh, report
 from jfed.analysis import count
-from jfed.parallel import attention, experts, schedules
+from jfed.parallel import schedules
+from jfed.parallel.layers import attention, experts
 from jfed.parallel.layers.layered import Layered
 from jfed.parallel.layers.transformer import transformer
 from jfed.parallel.mesh.on_mesh import on_mesh

@@ -29,7 +29,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import core, data, experiment, models, plot, report, run
 from jfed import mesh as meshes
-from jfed.parallel import attention, experts, schedules, tensor
+from jfed.parallel import schedules, tensor
+from jfed.parallel.layers import attention, experts
 from jfed.parallel.layers.layered import AXES, Axes, Layered
 from jfed.parallel.layers.transformer import transformer
 from jfed.parallel.mesh.on_mesh import on_mesh
@@ -258,7 +259,7 @@ def table_of(summary: dict[str, Any]) -> dict[str, str]:
 
 
 def axes_of(config: Config) -> dict[str, int]:
-    """Devices along each axis of `jfed.parallel.layered.AXES`; a CPU with fewer cores is split into as many.
+    """Devices along each axis of `jfed.parallel.layers.layered.AXES`; a CPU with fewer cores is split into as many.
 
     Raises:
       ValueError: if `mesh` is no list of axes and sizes.

@@ -163,7 +163,7 @@ def listed(given: Any) -> list[Any]:
 def one_of(where: str, **given: Any) -> Any:
     """Returns the value of an argument that may be given under one of several names, or None.
 
-    >>> one_of("sweep", evaluate=None, judge=3)
+    >>> one_of("compare", optimizer=None, client_optimizer=3)
     3
     """
     found = {name: value for name, value in given.items() if value is not None}

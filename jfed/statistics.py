@@ -226,6 +226,3 @@ def with_running_statistics(optimizer: optax.GradientTransformation) -> optax.Gr
         return steps, state
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
-
-
-beside = with_running_statistics

@@ -8,7 +8,8 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec
 
-from jfed.parallel import all_to_all_attention, conjugate, layered, mixture_of_experts, on_mesh, schedules, transformer
+from jfed.parallel import all_to_all_attention, conjugate, mixture_of_experts, on_mesh, schedules, transformer
+from jfed.parallel.layers import layered
 from jfed.parallel.layers.layered import Functions, Layered, Parts
 
 V, T, B = 24, 8, 16

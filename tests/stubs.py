@@ -20,7 +20,7 @@ from typing import Any
 
 from released import surface
 
-from jfed import _moved, algorithms, data, deploy, experiment, graphs, models, plot, report, run
+from jfed import algorithms, data, deploy, experiment, graphs, models, plot, report, run
 from jfed.data._tables._cells import Format
 from jfed.experiment import options
 from jfed.graphs.readers import libraries, npz, planetoid, tables, text_folders
@@ -269,11 +269,6 @@ def offered(package: ModuleType) -> list[str]:
     return sorted({*package.__all__, *(name for name in imported if name[0].isalpha() and name in vars(package))})
 
 
-def former_modules(package: str) -> list[str]:
-    """The names of the modules that have moved out of a package, and that it keeps as attributes."""
-    return [name for owner, names, *_ in (*_moved.MOVED, *_moved.ABOVE) if owner == package for name in names.split()]
-
-
 def stub_of(package: ModuleType) -> str:
     """The text of a package's stub."""
     values = {name: getattr(package, name) for name in offered(package)}
@@ -287,8 +282,6 @@ def stub_of(package: ModuleType) -> str:
             if meanings.setdefault(name, meaning) != meaning:
                 raise ValueError(f"{name} has two meanings in the stub of {package.__name__}. Rename one of them.")
     variables = ["__version__: str"] if hasattr(package, "__version__") else []
-    if "__getattr__" in vars(package):
-        variables += [f"{name}: Any" for name in former_modules(package.__name__) if name not in values]
     variables.append(wrapped("__all__ = [", [f'"{name}"' for name in sorted({*package.__all__})], "]"))
     definitions = [signature(name, function) for name, function in functions.items()]
     return HEADER + "\n\n".join(["\n".join(sorted(imports.values())), "\n".join(variables), *definitions]) + "\n"

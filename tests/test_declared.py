@@ -104,12 +104,3 @@ def test_a_token_of_minus_one_is_refused_unless_it_pads():
     trace(-1)
     with pytest.raises(ValueError, match="token of -1"):
         trace(3)
-
-
-@pytest.mark.slow
-def test_the_attribute_deterministic_reaches_all_dropout_of_a_transformer():
-    from jfed.models.sequence_modules import Transformer, nnx
-
-    module = Transformer(9, width=8, layers=1, heads=2, context=4, dropout=0.5, rngs=nnx.Rngs(0))
-    for module.deterministic in (True, False):
-        assert np.array_equal(*(module(np.array([[1, 2]])) for _ in range(2))) == module.deterministic

@@ -32,9 +32,7 @@ OF_THE_USER = {
 IMPORTERS = {"import_module": 0, "__import__": 0, "optional": 0, "_library": 1}
 # The functions that compute the name of a module, and the names that may result.
 COMPUTED = {
-    ("jfed/_moved.py", "old_paths"): ["jfed"],
-    ("jfed/_moved.py", "name_above"): ["jfed"],
-    ("jfed/_moved.py", "attribute"): ["jfed"],
+    ("jfed/run/__init__.py", "__getattr__"): ["jfed"],
     ("jfed/_storage/_files.py", "opened"): ["bz2", "gzip", "lzma"],
     ("jfed/experiment/__init__.py", "__getattr__"): ["jfed"],
     ("jfed/report/_trackers.py", "package"): ["wandb", "mlflow"],

@@ -53,7 +53,7 @@ def recorded(folder, rounds, *, stop_after=None, key=KEY, resume=False, populati
         key,
         rounds=rounds,
         every=2,
-        judge=accuracy,
+        evaluate=accuracy,
         streaming=streaming,
     ):
         rows.append(row)
@@ -144,7 +144,7 @@ def test_rows_after_the_last_checkpoint_are_made_again(tmp_path):
     rows, params = recorded(tmp_path / "whole", 8)
     opened = report.open_run(tmp_path / "run", {"rounds": 8})
     going = experiment.record(
-        opened, METHOD, SAMPLER, POPULATION, PARAMS, KEY, rounds=8, every=2, judge=accuracy, save_every=5
+        opened, METHOD, SAMPLER, POPULATION, PARAMS, KEY, rounds=8, every=2, evaluate=accuracy, save_every=5
     )
     for _ in range(3):  # rounds 2, 4, 6; saved are 2 and, in the background, 6
         next(going)
@@ -439,7 +439,7 @@ def test_a_run_without_a_folder_gets_a_new_one_under_runs(tmp_path, monkeypatch)
 def test_an_experiment_tells_how_evenly_its_model_serves_the_clients(tmp_path, capsys):
     opened = report.open_run(tmp_path / "run", {}, resume=False)
     accuracies = np.insert(np.linspace(0.5, 0.9, 20), 3, np.nan)
-    found = experiment.fairness(opened, accuracies, judged_on="the client's test images")
+    found = experiment.fairness(opened, accuracies, evaluated_on="the client's test images")
     assert (opened.folder / "clients.png").exists()
     lines = (opened.folder / "accuracy_by_client.csv").read_text().splitlines()
     assert [int(line.split(",")[0]) for line in lines[1:]] == [i for i in range(21) if i != 3]

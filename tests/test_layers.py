@@ -24,7 +24,6 @@ GROUND |= {
     "_interrupts",
     "_machine",
     "_marks",
-    "_moved",
     "_noise",
     "_origins",
     "_sizes",

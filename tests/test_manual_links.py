@@ -1,4 +1,4 @@
-"""The manual's links lead to pages and headings, its index has every page, and released addresses keep working."""
+"""The manual's links lead to pages and headings, and its index has every page."""
 
 import re
 
@@ -41,12 +41,6 @@ def test_every_link_leads_to_a_file_and_a_heading():
 def test_no_link_takes_the_way_over_a_page_that_only_leads_on():
     targets = {(page.name, target) for page in PAGES for target, _ in links(page) if target.suffix == ".md"}
     assert not [(name, target.name) for name, target in targets if only_leads_on(target)]
-
-
-def test_the_addresses_of_the_last_release_keep_working():
-    for line in (HOUSE / "tests" / "released" / "addresses.txt").read_text(encoding="utf-8").splitlines():
-        name, *released = line.split()
-        assert {*released} <= anchors(DOCS / name), name
 
 
 def test_the_index_or_that_of_the_results_lists_every_page():

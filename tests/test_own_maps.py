@@ -190,7 +190,7 @@ MIXINGS = {
     "dense": mix.dense,
     "sparse": mix.sparse,
     "masked": lambda: gossip.masks.masked(mix.sparse(), bound=10.0),
-    "robust": lambda: robust.robust(mix.sparse(), robust.by(aggregate.geometric_median())),
+    "robust": lambda: robust.robust(mix.sparse(), robust.from_aggregator(aggregate.geometric_median())),
 }
 STRATEGIES = {
     "data_parallel": functools.partial(parallel.data_parallel, loss, SGD, accumulate=2),

@@ -1,8 +1,7 @@
-"""A program written against any of the seven releases finds what it used, and its runs go on."""
+"""What any release has stored opens whole, and its runs go on or name the correction that forbids it."""
 
 import dataclasses
 import functools
-import importlib
 import json
 import re
 import shutil
@@ -18,8 +17,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, costs, paper, runs, scaled, stored, tables, wrappers
-from released.surface import described
+from released import adapter, comparisons, costs, paper, runs, scaled, stored, study, tables, wrappers
 
 from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
 from jfed._training import _choices
@@ -30,7 +28,7 @@ from jfed.experiment.folder._identity import Description
 from jfed.report._folder import has_former_defaults, of_seeds
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c", "522a9e8"]
+RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c", "522a9e8", "e13ee5fa"]
 RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
 FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:5]]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:5]]
@@ -38,9 +36,10 @@ FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for re
 FOLDERS += [(name, "369394c") for name in comparisons.REPEATED_BY_369394C]
 FOLDERS += [(name, "369394c") for name in comparisons.FOLDERS_SINCE_369394C]
 FOLDERS += [(name, "522a9e8") for name in (*comparisons.REPEATED_BY_522A9E8, *comparisons.FOLDERS_SINCE_522A9E8)]
+FOLDERS += [(name, "e13ee5fa") for name in comparisons.REPEATED_BY_E13EE5FA]
 QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
 QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c"), ("flax_remat", "369394c")]
-QUICK += [("secure_grid_killed", "522a9e8")]
+QUICK += [("secure_grid_killed", "522a9e8"), ("links_killed", "e13ee5fa")]
 OF_THE_MACHINE = {
     "step_seconds",
     "step_seconds_ethernet",
@@ -48,68 +47,6 @@ OF_THE_MACHINE = {
     "step_seconds_internet",
     "device_bytes",
 }
-NAMES = json.loads((RELEASED / "names.json").read_text())
-
-
-def missing(released, now):
-    """What a call written for parameters `released` would miss in those of today."""
-    words, today = released.split(), now.split()
-    if any(word.startswith("**") for word in today) and any(word.startswith("*") and len(word) > 1 for word in today):
-        return []  # takes anything
-    names = {word.strip("*=") for word in today}
-    gone = [word for word in words if word.strip("*=") not in names and word != "*" and "**" not in word]
-    if any(word.startswith("**") for word in today):
-        gone = []
-    by_place = [word.strip("=") for word in words[: words.index("*") if "*" in words else None] if word[0] != "*"]
-    places = [word.strip("=") for word in today[: today.index("*") if "*" in today else None] if word[0] != "*"]
-    moved = [] if places[: len(by_place)] == by_place or any(w[0] == "*" != w for w in today) else [by_place, places]
-    known = {word.strip("*=") for word in words}
-    asked = [word for word in today if word[0] != "*" and word[-1] != "=" and word not in known]
-    optional = {word.strip("=") for word in words if word.endswith("=")}
-    asked += [word for word in today if word in optional]
-    return gone + moved + asked
-
-
-def lost(module):
-    """What a program that imports a module finds missing or changed."""
-    here, found = importlib.import_module(module), {}
-    for name, released in NAMES[module].items():
-        if not hasattr(here, name):
-            found[name] = "gone"
-            continue
-        now = described(getattr(here, name))
-        for part, text in released.items():
-            if part == "fields":
-                fields = now.get(part, "").split()
-                is_unpacked = issubclass(getattr(here, name), tuple)
-                if fields[: None if is_unpacked else len(text.split())] != text.split():
-                    found[name] = f"fields {fields}, were {text}"
-            elif part not in now:
-                found[name] = f"{part} is gone"
-            elif less := missing(text, now[part]):
-                found[f"{name}{part}"] = less
-    return found
-
-
-def test_released_names_take_the_arguments_and_have_the_fields_they_had():
-    assert not {module: found for module in NAMES if (found := lost(module))}
-
-
-@pytest.mark.parametrize(
-    ("now", "wrong"),
-    [
-        ("loss optimizer * batch_size epochs=", False),
-        ("loss optimizer * batch_size epochs= seed=", False),
-        ("loss optimizer more= * batch_size epochs=", False),
-        ("optimizer loss * batch_size epochs=", True),
-        ("loss optimizer * batch_size", True),
-        ("loss optimizer * batch_size epochs", True),
-        ("loss optimizer * batch_size epochs= seed", True),
-        ("loss * optimizer batch_size epochs=", True),
-    ],
-)
-def test_a_parameter_lost_moved_or_newly_required_is_noticed(now, wrong):
-    assert bool(missing("loss optimizer * batch_size epochs=", now)) == wrong
 
 
 @pytest.fixture(params=RELEASES)
@@ -147,8 +84,9 @@ def test_a_recorded_private_run_keeps_the_defaults_that_it_began_with(name, tmp_
 
 
 @pytest.mark.parametrize("name", cases("local_dp", further=[name for name in runs.PRIVATE if name != "local_dp"]))
-def test_a_recorded_run_with_the_second_privacy_defaults_resumes(name, tmp_path):
-    shutil.unpack_archive(RELEASED / "private_522a9e8.zip", tmp_path)
+@pytest.mark.parametrize("release", RELEASES[6:])
+def test_a_recorded_run_with_the_second_privacy_defaults_resumes(name, release, tmp_path):
+    shutil.unpack_archive(RELEASED / f"private_{release}.zip", tmp_path)
     assert [row["round"] for row in report.rows(tmp_path / name)] == [1, 2]
     assert not has_former_defaults(tmp_path / name)
     same(runs.record(name, tmp_path / name, runs.ROUNDS), json.loads((tmp_path / "ends.json").read_text())[name])
@@ -311,7 +249,7 @@ def resumed(folder, release, **changes):
         return comparisons.compare(folder, **changes)
 
 
-@pytest.mark.parametrize("release", RELEASES[5:])
+@pytest.mark.parametrize("release", RELEASES[5:7])
 def test_runs_of_dp_fedavg_with_a_large_delta_are_trained_anew(compared):
     with pytest.raises(ValueError, match=r"default delta of at most 1e-5\) since .* trained. To train it anew"):
         comparisons.compare(compared[0] / "dp_fedavg", accept_changes=True)
@@ -348,7 +286,7 @@ def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, com
 EXTENDED = "two_seeds objects rows attack python secure_grid strategy untrained last_stage named_server".split()
 
 
-@pytest.mark.parametrize("release", RELEASES[6:])
+@pytest.mark.parametrize("release", ["522a9e8"])
 @pytest.mark.parametrize("name", cases("links", further=EXTENDED))
 def test_further_rounds_leave_the_stored_rows_and_their_curves_as_they_were(name, compared):
     folder, ends = compared
@@ -388,6 +326,18 @@ def test_a_released_run_goes_on_with_its_secret_key(compared):
         result = comparisons.compare(folder / "secret_killed")
     (end,) = ends["secret"][0].values()
     np.testing.assert_allclose(result["fedavg"]["loss"], end["curves"]["loss"], rtol=1e-4)
+
+
+@pytest.mark.parametrize("name", study.STUDIES)
+def test_the_folders_of_a_released_study_give_its_curves_and_predictions(name, tmp_path, monkeypatch):
+    shutil.unpack_archive(RELEASED / "study_e13ee5fa.zip", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    end = json.loads(Path("ends.json").read_text())[name]
+    np.testing.assert_equal(study.curves(f"{name}/server"), end["curves"])
+    for site in study.SITES:
+        found = study.predictions(f"{name}/{site}")
+        assert found.keys() == end[site].keys()
+        np.testing.assert_allclose(list(found.values()), list(end[site].values()), rtol=1e-5)
 
 
 @pytest.fixture(params=RELEASES[6:])

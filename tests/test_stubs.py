@@ -37,7 +37,7 @@ gossip.dpsgd(work, gossip.topology.ring(4), by_edge=True)
 train, test, _ = data.heart()
 result = jfed.run.compare(["fedprox"], model, train, test, mu=0.1, order="max", epochs=2, **sizes)
 result.figure("figure.png", log_x=True)
-print(jfed.__version__, run.choose.best_setting, data.sets.mnist)
+print(jfed.__version__, run.best_setting, data.sets.mnist)
 """
 WRONG = {
     "jfed.algoritms": "attr-defined",

@@ -16,7 +16,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jfed import collectives, data, experiment, gossip, local, mesh, report, run, sampling
 from jfed.algorithms import fedavg
-from jfed.clients import dealt, vectorised
+from jfed.clients import preassigned, vectorised
 from jfed.core import make_cohort
 
 WORK = local.gradient(problem.loss)
@@ -91,7 +91,7 @@ def main(folder):
     assert devices.shape["clients"] == 4
     assert not jax.config.jax_enable_compilation_cache  # programs that it gives back would hang
     params, loaded = train(
-        dealt(devices, vectorised()), lambda tree: mesh.replicate(tree, devices), folder / "run", mesh=devices
+        preassigned(devices, vectorised()), lambda tree: mesh.replicate(tree, devices), folder / "run", mesh=devices
     )
     (folder / f"loaded_{jax.process_index()}.json").write_text(json.dumps(loaded))
     (folder / f"seeds_{jax.process_index()}.json").write_text(json.dumps(seeds(folder / "seeds")))

@@ -31,7 +31,6 @@ take the coordinate-wise median of the statistics of all clients present.
 Notation: C slots, m clients present, f of them malicious; D numbers in a message.
 """
 
-from jfed import _moved
 from jfed.aggregate.attacks import Attack, alie, alie_z, attacked, ipm, mimic, sign_flip
 from jfed.aggregate.bounded import norm_clipping, rlr
 from jfed.aggregate.buckets import bucketing
@@ -78,5 +77,3 @@ __all__ = [
     "sign_flip",
     "trimmed_mean",
 ]
-
-_moved.old_paths(__name__)

@@ -8,7 +8,6 @@ proximal term, SCAFFOLD for control variates and Per-FedAvg for a meta-gradient.
 gradient over all examples of a client.
 """
 
-from jfed import _moved
 from jfed.algorithms._builder._torch_loss import torch_loss
 from jfed.algorithms._kinds import Kind
 from jfed.algorithms._wrapping import wrapped
@@ -212,5 +211,3 @@ __all__ = [
     "torch_loss",
     "wrapped",
 ]
-
-_moved.old_paths(__name__)

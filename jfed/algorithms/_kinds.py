@@ -80,7 +80,7 @@ def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, 
             f"Kind(apply): it returns scores of shape {target.shape}, but distillation needs a last axis of classes. "
             "Make it return scores of shape [batch, classes]."
         )
-    optimizer = statistics.beside(optimizer)
+    optimizer = statistics.with_running_statistics(optimizer)
     steps = x.shape[0] // batch
 
     def step(key, carry, rows):

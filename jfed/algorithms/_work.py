@@ -78,7 +78,7 @@ NO_MESSAGE = {"message": lambda params: (), "uplink": None, "aggregator": None, 
 def server_of(where: str, server: Any) -> optax.GradientTransformationExtraArgs:
     """The caller's server optimizer, by default `optax.sgd(1.0)`, for methods that hand it updates by themselves."""
     server = _optimizer.transform_of(where, "server", optax.sgd(1.0) if server is None else server)
-    return _optimizer.widened(statistics.beside(server))
+    return _optimizer.widened(statistics.with_running_statistics(server))
 
 
 SENDS_MORE = "clients send more than an update", "use another method, such as fedavg"
@@ -122,7 +122,10 @@ def remade(where: str, work: ClientWork, *, gradient: Callable | None = None, op
             "function. Make the work with local.sgd or local.full_batch, or give yours a `remake`."
         )
     return work.remake(
-        lambda g, o: (functools.partial(gradient, g) if gradient else g, statistics.beside(optimizer(o)))
+        lambda g, o: (
+            functools.partial(gradient, g) if gradient else g,
+            statistics.with_running_statistics(optimizer(o)),
+        )
     )
 
 
@@ -130,7 +133,7 @@ def optimizer_of(where: str, work: ClientWork) -> optax.GradientTransformationEx
     """The client optimizer."""
     found = []
     remade(where, work, optimizer=lambda optimizer: found.append(optimizer) or optimizer)
-    return statistics.beside(found[0])
+    return statistics.with_running_statistics(found[0])
 
 
 def whole_of(where: str, work: ClientWork) -> Callable:

@@ -131,7 +131,7 @@ def federated(
     side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes, has_default_map=has_default_map, nodes=nodes)
     side = side if message is None else dataclasses.replace(side, message=message)
     side = side if decode is None else dataclasses.replace(side, decode=decode)
-    server = _optimizer.widened(statistics.beside(server)) if message is None else server
+    server = _optimizer.widened(statistics.with_running_statistics(server)) if message is None else server
     parts = Parts(side, combination, server, client_map, broadcast)
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.
     method = Algorithm(

@@ -20,7 +20,6 @@ from jfed._training import _keys, _optimizer
 from jfed._training._declaration import Message
 from jfed.algorithms._declaring import declared, from_clients
 from jfed.algorithms._work import (
-    SENDS_MORE,  # noqa: F401, a released name
     by_part,
     optimizer_of,
     remade,

@@ -17,7 +17,6 @@ Guarantees:
     sampler therefore receive the same clients.
 """
 
-from jfed import _moved
 from jfed.availability.conditions import Condition, all_of, available, bernoulli, diurnal, periodic
 from jfed.availability.stages import Stages
 from jfed.availability.stragglers import (
@@ -62,5 +61,3 @@ __all__ = [
     "sliding",
     "timed",
 ]
-
-_moved.old_paths(__name__)

@@ -11,15 +11,13 @@
 A round's result does not depend on the client map, up to the order of float additions.
 """
 
-from jfed import _moved
 from jfed.clients.cores import on_cores
 from jfed.clients.lanes import lanes, vectorised, waves
-from jfed.clients.sharded import dealt, preassigned, sharded, stationary
+from jfed.clients.sharded import preassigned, sharded, stationary
 from jfed.clients.width import Explanation, explain
 
 __all__ = [
     "Explanation",
-    "dealt",
     "explain",
     "lanes",
     "on_cores",
@@ -29,5 +27,3 @@ __all__ = [
     "vectorised",
     "waves",
 ]
-
-_moved.old_paths(__name__)

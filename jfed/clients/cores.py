@@ -108,9 +108,6 @@ def by_default() -> ClientMap:
     return map_fn
 
 
-chosen = by_default
-
-
 def _meshes_of(arrays: Tree) -> list[jax.sharding.AbstractMesh]:
     """The meshes on which the program that is being traced runs, whose devices its caller has chosen."""
     meshes = [jax.sharding.get_abstract_mesh(), *(jax.typeof(x).sharding.mesh for x in jax.tree.leaves(arrays))]

@@ -18,8 +18,6 @@ from jfed import _axis, _machine, _origins, _reverse, _validate, tree
 from jfed._distributed import _varying
 from jfed._jax import compatibility
 from jfed.clients import _accelerators, _modelled_time, _shared_weights
-from jfed.clients._choice import TURNS as TURNS
-from jfed.clients._choice import WIDTHS as WIDTHS
 from jfed.clients._choice import schedules, suitable
 from jfed.clients._modelled_time import Schedule
 from jfed.core import ClientMap, ClientWork, Cohort, Tree

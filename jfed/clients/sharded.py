@@ -107,9 +107,6 @@ def preassigned(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> Clien
     return _explicit.on_given_mesh(map_fn)
 
 
-dealt = preassigned
-
-
 @_origins.recorded
 def stationary(mesh: Mesh, inner: ClientMap, *, axis: str = "clients") -> ClientMap:
     """Runs equal blocks of the cohort on the devices, in order, and adds up their results with one `psum`.

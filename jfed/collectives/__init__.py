@@ -19,7 +19,6 @@ There JAX sums gradients with respect to replicated values itself, so differenti
 Notation: n devices, d numbers, k bytes of the vector.
 """
 
-from jfed import _moved
 from jfed.analysis import count, lint, network
 from jfed.collectives import compressed, cost
 from jfed.collectives.butterfly import (
@@ -78,5 +77,3 @@ __all__ = [
     "tree_all_reduce",
     "two_shot_all_reduce",
 ]
-
-_moved.old_paths(__name__)

@@ -160,10 +160,6 @@ def in_halves(
     return _marks.add(_over_vector(sum_vector), compresses=(compressor, _EXACT.get(all_gather, lax.psum)))
 
 
-composed = in_halves
-"""An all-reduce composed of any reduce-scatter and all-gather: another name of `in_halves`."""
-
-
 def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
     """Compresses partial sums at every hop of a ring, where each device adds its chunk.
 

@@ -107,7 +107,7 @@ def ring_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tr
     """Gives device i the sum of the i-th rows, as `lax.psum_scatter`, in n - 1 hops around a ring.
 
     Leaves [n, ...] become [...]. Each device sends (n - 1) / n of the bytes of `x`. `send` takes a partial sum to the
-    next device; `compressed.composed` passes one that compresses.
+    next device; `compressed.in_halves` passes one that compresses.
 
     >>> jax.vmap(lambda x: ring_reduce_scatter(x, "devices"), axis_name="devices")(jnp.array([[1, 2], [30, 40]]))
     Array([31, 42], dtype=int32)

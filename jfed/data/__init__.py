@@ -9,7 +9,6 @@ Names that read files are loaded on first use, so that importing this package st
 import importlib
 from typing import Any
 
-from jfed import _moved
 from jfed.data import augment, changes, partition, shift, skew
 from jfed.data._checks import check, check_labels
 from jfed.data.population import align, by_owner, client, few_of_each, from_clients, owner, population, split
@@ -114,6 +113,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted(__all__)
-
-
-_moved.old_paths(__name__)

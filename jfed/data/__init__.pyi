@@ -75,8 +75,6 @@ from jfed.data.words import Words as Words
 from jfed.data.words import shakespeare_words as shakespeare_words
 from typing import Any
 
-few: Any
-parts: Any
 __all__ = [
     "Codec", "HEART_FEATURES", "Images", "Source", "SparseTable", "Table", "Texts", "Tokenizer", "Words", "adult",
     "align", "augment", "by_owner", "changes", "check", "check_labels", "cifar10", "cifar100", "client", "downscale",

@@ -28,12 +28,9 @@ context. Variables outside the round are a node's own: it compares their numbers
 round must not change them.
 """
 
-from jfed import _moved
 from jfed.deploy import flower
 from jfed.deploy.node import Node, Request
-from jfed.deploy.processes import listen, run_node, serve
+from jfed.deploy.processes import listen, run_node
 from jfed.deploy.server import Here, Nodes, here, over, population
 
-__all__ = ["Here", "Node", "Nodes", "Request", "flower", "here", "listen", "over", "population", "run_node", "serve"]
-
-_moved.old_paths(__name__)
+__all__ = ["Here", "Node", "Nodes", "Request", "flower", "here", "listen", "over", "population", "run_node"]

@@ -7,7 +7,6 @@ from jfed.deploy.node import Node as Node
 from jfed.deploy.node import Request as Request
 from jfed.deploy.processes import listen as listen
 from jfed.deploy.processes import run_node as run_node
-from jfed.deploy.processes import serve as serve
 from jfed.deploy.server import Here as Here
 from jfed.deploy.server import Nodes as Nodes
 from jfed.deploy.server import over as over
@@ -15,7 +14,7 @@ from jfed.deploy.server import population as population
 from typing import Any
 
 __all__ = [
-    "Here", "Node", "Nodes", "Request", "flower", "here", "listen", "over", "population", "run_node", "serve",
+    "Here", "Node", "Nodes", "Request", "flower", "here", "listen", "over", "population", "run_node",
 ]
 
 def here(

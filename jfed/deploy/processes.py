@@ -24,7 +24,7 @@ from jfed.deploy import _masking, _memory, _wire
 from jfed.deploy._connections import Address, Processes
 from jfed.deploy.node import UNKNOWN_BYTES, Node, who_is
 
-__all__ = ["Address", "Processes", "listen", "remember", "run_node", "save", "serve"]
+__all__ = ["Address", "Processes", "listen", "remember", "run_node", "save"]
 
 SERVER = "server"
 """The common name in the certificate of a server whose authority signs those of its nodes too."""
@@ -250,10 +250,6 @@ def _take_part(
             time.sleep(_RETRY)
         else:
             raise ValueError(f"{who}: {end.text()}")
-
-
-serve = run_node
-"""The name of `run_node` in earlier programs."""
 
 
 @contextlib.contextmanager

@@ -16,7 +16,6 @@ from jfed.algorithms._builder._down import delivered
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree
 from jfed.deploy import _notes, _works
 from jfed.deploy._asking import Asker
-from jfed.deploy._request import PER_ROUND  # noqa: F401  programs import it from here
 from jfed.deploy._secure_sum import SecureSum
 from jfed.deploy._session import Session
 from jfed.deploy.node import Asked, Make, Node, Request, asked, flat, own, restored, travelling

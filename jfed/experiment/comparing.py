@@ -29,14 +29,13 @@ from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
-from jfed.experiment.options import OPTIONS, names, table  # noqa: F401  programs import OPTIONS from here
+from jfed.experiment.options import names, table
 from jfed.experiment.plan import _accumulation, _goal, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks, _verdict
 from jfed.experiment.training._beginning import in_folder
 from jfed.experiment.training._training import Goal
 from jfed.report import _doubts
-from jfed.report._orders import OF_ATTACKS  # noqa: F401  programs import it from here
 from jfed.run.client_state import parsed
 
 

@@ -53,7 +53,6 @@ def record(
     description: str | None = "training",
     streaming: dict[str, Any] | Stepwise | None = None,
     save_every: int | None = None,
-    judge: Callable[[Tree], dict[str, Any]] | None = None,
     track: Callable[[dict[str, Any]], None] | None = None,
     of_state: bool = False,
     client_state: str = "device",
@@ -141,7 +140,6 @@ def record(
       streaming: for a `Source`, the arguments `capacity`, `mesh` and `axis` of `run.stream`, if they are set.
         A comparison passes the steps of a strategy, between any two of which the run then saves and stops.
       save_every: rounds between checkpoints; by default they are saved by time.
-      judge: another name of `evaluate`.
       track: is given each new row, by one process; for example `report.tensorboard(folder)`, or
         `lambda row: wandb.log(row, step=row["round"])`.
       of_state: whether `evaluate` gets the algorithm's whole state, and that is yielded, instead of its model.
@@ -199,7 +197,7 @@ def record(
             "record(ahead=True, donate=True): with `ahead`, the next rounds run while the state is evaluated and "
             "saved, but `donate` lets them delete that state. Leave out `donate`."
         )
-    evaluate = _validate.one_of("record", evaluate=evaluate, judge=judge) or (lambda params: {})
+    evaluate = evaluate or (lambda params: {})
     with _doubts.kept(run.folder, writer=run.writer):
         population = as_first_drawn(population, run.folder)
     older = jax.live_arrays()
@@ -351,23 +349,19 @@ def record(
             yield from handed_over(row, model)
 
 
-def fairness(
-    run: report.Run, accuracies: Any, *, evaluated_on: str | None = None, judged_on: str | None = None
-) -> dict[str, float]:
+def fairness(run: report.Run, accuracies: Any, *, evaluated_on: str | None = None) -> dict[str, float]:
     """Plots how accuracy is distributed over clients, and returns its fairness measures for the summary.
 
     Args:
       run: the seed's run, whose folder gets the plot `clients.png` and the table `accuracy_by_client.csv`.
       accuracies: [N], between 0 and 1, as from `run.evaluate_clients`; NaN for a client without examples.
       evaluated_on: names the examples in the axis label, such as `"the client's test images"`.
-      judged_on: an alias of `evaluated_on`.
 
     Returns:
       `{"clients_mean", "clients_worst_tenth", "clients_best_tenth", "clients_variance"}` of the accuracies in per cent;
       see `report.fairness`. `conclude` shows them.
     """
-    examples = _validate.one_of("fairness", evaluated_on=evaluated_on, judged_on=judged_on)
-    xlabel = "accuracy, %" if examples is None else f"accuracy on {examples}, %"
+    xlabel = "accuracy, %" if evaluated_on is None else f"accuracy on {evaluated_on}, %"
     percent = 100 * np.asarray(accuracies, float)
     plot.plot_distribution(
         run.folder / "clients.png", percent, xlabel=xlabel, title="Clients", bins=np.linspace(0, 100, 21)

@@ -64,7 +64,6 @@ def sweep(
     mesh: Mesh | None = None,
     axis: str = "clients",
     progress: bool = True,
-    judge: Evaluate | None = None,
     first_seed: int = 0,
     costs: bool = False,
     of_state: bool = False,
@@ -101,7 +100,6 @@ def sweep(
       mesh: assigns the settings to its devices, which must belong to this process; each device runs whole methods.
       axis: mesh axis that settings are assigned along.
       progress: whether to show a progress bar; with several processes only the first one does.
-      judge: another name of `evaluate`.
       first_seed: the number of the first of the K seeds.
       costs: adds the curves `bytes_up`, `bytes_down` and `simulated_seconds` that `experiment.record` would write, to
         seven digits, as far as the method counts them.
@@ -147,7 +145,7 @@ def sweep(
             f"sweep(every={every}): every must divide rounds={rounds}, so that the last round is evaluated. Change "
             "`every` or `rounds`."
         )
-    if (evaluate := _validate.one_of("sweep", evaluate=evaluate, judge=judge)) is None:
+    if evaluate is None:
         raise ValueError(
             "sweep(evaluate=None): there is no metric by which to compare the runs. Give `evaluate`, a function from "
             "params to a dict of scalar metrics."
@@ -418,9 +416,6 @@ def at_grid_edge(result: Sweep | report.Grid, setting: dict[str, float]) -> list
     ['mu']
     """
     return at_edge({name: [one[name] for one in result.settings] for name in setting}, setting)
-
-
-at_an_end = at_grid_edge
 
 
 def sweep_table(

@@ -21,7 +21,6 @@ Each method is a `core.Algorithm`, for `jfed.run`: `algorithm.params(state)` is 
 `algorithm.personal(state, i)` the model of peer i. `run.evaluate_peers` evaluates every one of them.
 """
 
-from jfed import _moved
 from jfed.gossip import conditions, masks, mix, robust, topology
 from jfed.gossip.ad_psgd import PairsState, ad_psgd
 from jfed.gossip.choco import choco, choco_gossip, choco_step_size
@@ -64,5 +63,3 @@ __all__ = [
     "robust",
     "topology",
 ]
-
-_moved.old_paths(__name__)

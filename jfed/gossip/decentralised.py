@@ -241,7 +241,7 @@ def _descent(
 def optimizer_of(where: str, optimizer: Any) -> optax.GradientTransformationExtraArgs:
     """The optimizer of a peer, by default `optax.sgd(1.0)`; running statistics are not descended."""
     optimizer = optax.sgd(1.0) if optimizer is None else optimizer
-    return statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
+    return statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
 
 
 def of_each_peer(params: Tree, optimizer: optax.GradientTransformation, n: int) -> tuple[Tree, Tree]:

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _moved, _origins, _validate, tree
+from jfed import _origins, _validate, tree
 from jfed._training import _keys
 from jfed.aggregate import Attack as ClientAttack
 from jfed.aggregate._rows import traits
@@ -226,9 +226,6 @@ def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
     return rule
 
 
-by = from_aggregator
-
-
 def _with_own(received: Received) -> tuple[Tree, jax.Array]:
     """A stack of the peer's own model and the messages, and its weights: 0 for those that are not finite or absent."""
     sound = received.came & jax.vmap(tree.all_finite)(received.heard)
@@ -332,6 +329,3 @@ def sending(attack: ClientAttack) -> Attack:
 def only(flags: jax.Array, messages: Tree) -> Tree:
     """Messages [S, ...], zeros where `flags` [S] is False."""
     return tree.select(flags, messages, tree.zeros(messages))
-
-
-_moved.old_paths(__name__)

@@ -10,7 +10,6 @@ proportional_share  vcg  highest_scores        auctions; `contracts` for clients
 buyer  paying                                  an auction in each round, as a sampler or around a method
 """
 
-from jfed import _moved
 from jfed.incentives.asking import most_uncertain, own_uncertainty, uncertainty
 from jfed.incentives.auctions import (
     Auction,
@@ -22,15 +21,13 @@ from jfed.incentives.auctions import (
     proportional_share,
     vcg,
 )
-from jfed.incentives.by_round import Credits, by_round, shapley_by_round
+from jfed.incentives.by_round import Credits, shapley_by_round
 from jfed.incentives.free_riders import Suspected, free_riding, without_free_riders
 from jfed.incentives.shapley import (
     coalitions,
     leave_one_out,
-    sampled,
     sampled_shapley,
     shapley,
-    trained,
     value_by_training,
 )
 
@@ -40,7 +37,6 @@ __all__ = [
     "Credits",
     "Suspected",
     "buyer",
-    "by_round",
     "coalitions",
     "contracts",
     "free_riding",
@@ -50,15 +46,11 @@ __all__ = [
     "own_uncertainty",
     "paying",
     "proportional_share",
-    "sampled",
     "sampled_shapley",
     "shapley",
     "shapley_by_round",
-    "trained",
     "uncertainty",
     "value_by_training",
     "vcg",
     "without_free_riders",
 ]
-
-_moved.old_paths(__name__)

@@ -135,9 +135,6 @@ def shapley_by_round(
     )
 
 
-by_round = shapley_by_round  # as older programs call it
-
-
 def _by_permutation(
     worth: Callable[[jax.Array], jax.Array],
     present: jax.Array,

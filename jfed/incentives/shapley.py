@@ -201,9 +201,6 @@ def sampled_shapley(value: Value, num_clients: int, *, trainings: int, seed: int
     return total / _ORDERS
 
 
-trained, sampled = value_by_training, sampled_shapley  # as older programs call them
-
-
 def _chosen(n: int, count: int, rng: np.random.Generator) -> np.ndarray:
     """The coalitions to evaluate, [M, n]; none is the first."""
     alone = np.eye(n, dtype=bool)

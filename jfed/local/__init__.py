@@ -49,7 +49,6 @@ models of up to 10^8 parameters. Only rows of one batch, or of one chunk of `ful
 >>> work = sgd(normalised, optax.sgd(0.1), batch_size=8)
 """
 
-from jfed import _moved
 from jfed.local import unlabelled
 from jfed.local.alone import train
 from jfed.local.gradients import Batch, Gradient, Loss, Sums, client_rows
@@ -77,5 +76,3 @@ __all__ = [
     "train",
     "unlabelled",
 ]
-
-_moved.old_paths(__name__)

@@ -164,7 +164,7 @@ def sgd(
 
 
 def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: Batching, epochs: int) -> ClientWork:
-    optimizer = statistics.beside(optimizer)
+    optimizer = statistics.with_running_statistics(optimizer)
 
     def start_fn(shared: Shared, client: Cohort) -> Carry:
         # Drawn once a client: drawing in every step would cost a small model more than its training.
@@ -240,7 +240,7 @@ def full_batch(
 
 
 def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epochs: int, chunk_size: int) -> ClientWork:
-    optimizer = statistics.beside(optimizer)
+    optimizer = statistics.with_running_statistics(optimizer)
 
     def step_fn(shared: Shared, client: Cohort, carry: Carry, t: jax.Array) -> Carry:
         chunks = num_batches(client.size, chunk_size)

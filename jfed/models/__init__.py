@@ -17,7 +17,6 @@ Attention is computed in plain JAX instead, and above 512 tokens in blocks of qu
 * The kernel is missing, as on a T4, or disagrees with plain JAX in a probe before its first use.
 """
 
-from jfed import _moved
 from jfed.models.conv import conv2d
 from jfed.models.dense import linear
 from jfed.models.equinox_modules import from_equinox
@@ -133,5 +132,3 @@ __all__ = [
     "with_dense_head",
     "with_units",
 ]
-
-_moved.old_paths(__name__)

@@ -20,10 +20,10 @@ simulate a number of workers on one device.
 
 import sys
 
-from jfed import _moved
 from jfed.parallel import layers, mesh, replicated, schedules, server
 from jfed.parallel.hybrid import *  # noqa: F403
 from jfed.parallel.layers import *  # noqa: F403
+from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers.published import published
 from jfed.parallel.layers.transformer import transformer
 from jfed.parallel.mesh import *  # noqa: F403
@@ -34,8 +34,5 @@ from jfed.parallel.server import *  # noqa: F403
 from jfed.parallel.server.asynchronous import asynchronous
 
 _GROUPS = sys.modules["jfed.parallel.hybrid"], layers, mesh, replicated, server  # `hybrid` is a function here
-__all__ = ["asynchronous", "diloco", "on_mesh", "published", "schedules", "transformer"]
+__all__ = ["asynchronous", "conjugate", "diloco", "on_mesh", "published", "schedules", "tensor", "transformer"]
 __all__ += [name for group in _GROUPS for name in group.__all__]
-
-for _package in ("jfed.parallel", "jfed.parallel.layers", "jfed.parallel.pipeline"):
-    _moved.old_paths(_package)

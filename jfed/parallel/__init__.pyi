@@ -70,10 +70,8 @@ from jfed.parallel.server import recorded as recorded
 from jfed.parallel.server import run_server as run_server
 from jfed.parallel.server import run_worker as run_worker
 from jfed.parallel.server import scale_by_age as scale_by_age
-from jfed.parallel.server import serve as serve
 from jfed.parallel.server import simulated as simulated
 from jfed.parallel.server import trace as trace
-from jfed.parallel.server import work as work
 from jfed.parallel.server.asynchronous import asynchronous as asynchronous
 from typing import Any
 import optax
@@ -86,8 +84,8 @@ __all__ = [
     "gossip_diloco", "hybrid", "hybrid_variable_batch", "in_parts", "in_turns", "islands", "layered", "local_sgd",
     "mixture_of_experts", "muloco", "networks", "on_mesh", "on_parts", "partners", "per_age", "pipedream",
     "predict_on_mesh", "published", "put", "random_batch", "recorded", "ring_attention", "run_server", "run_worker",
-    "scale_by_age", "schedules", "serve", "simulated", "sparseloco", "specs_like", "split_model", "streaming_diloco",
-    "tensor", "trace", "transformer", "whole", "work", "zero1", "zero2", "zigzag_attention",
+    "scale_by_age", "schedules", "simulated", "sparseloco", "specs_like", "split_model", "streaming_diloco", "tensor",
+    "trace", "transformer", "whole", "zero1", "zero2", "zigzag_attention",
 ]
 
 def muloco(

@@ -18,7 +18,6 @@ matplotlib 3.11 and newer.
     plot_images                                     images in rows
 """
 
-from jfed import _moved
 from jfed.plot._canvas import COLOURS
 from jfed.plot.bands import Panel, plot_bands
 from jfed.plot.curves import plot_bars, plot_curves, plot_distribution, plot_points
@@ -42,5 +41,3 @@ __all__ = [
     "plot_schedule",
     "plot_subgraphs",
 ]
-
-_moved.old_paths(__name__)

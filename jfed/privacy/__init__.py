@@ -59,7 +59,6 @@ If your own sampler or wrapper makes one client's participation depend on others
 `cohort._replace(drawn=core.Drawn(why, cure))`.
 """
 
-from jfed import _moved
 from jfed.privacy import attacks, secagg
 from jfed.privacy.accounting import epsilon, noise_for
 from jfed.privacy.budgets import Budget, central_dp, distributed_dp, example_dp, local_dp
@@ -99,5 +98,3 @@ __all__ = [
     "secure_sum",
     "votes",
 ]
-
-_moved.old_paths(__name__)

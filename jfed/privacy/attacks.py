@@ -20,7 +20,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _machine, _moved, _validate, tree
+from jfed import _machine, _validate, tree
 from jfed._distributed import _varying
 from jfed.core import Tree
 
@@ -220,6 +220,3 @@ def matched(found: jax.Array, true: jax.Array) -> jax.Array:
     costs = jnp.sum(jnp.square(rows[:, None] - others[None]), axis=2)
     row, column = optax.assignment.hungarian_algorithm(costs)
     return found[jnp.zeros(true.shape[0], int).at[row].set(column)]
-
-
-_moved.old_paths(__name__)

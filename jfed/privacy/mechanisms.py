@@ -26,15 +26,12 @@ from jfed._training._summands import Protection, protection_of
 from jfed.core import ClientWork, Cohort, Population, Sampler, Summation, Tree, make_cohort
 from jfed.local.poisson import poisson_batches
 from jfed.privacy import _by_size, _former, _norms, summing, users
-from jfed.privacy._norms import excess_of_noise as excess_of_noise
+from jfed.privacy._norms import excess_of_noise as excess_of_noise  # for benchmarks
 from jfed.privacy._whole import whole_messages
 from jfed.privacy.accounting import Releases
 from jfed.privacy.budgets import _LOCAL_NORM, Budget, _without_default_norm, default_delta
 from jfed.privacy.by_example import private_examples
 from jfed.privacy.discrete import discrete_gaussian
-
-LOCAL_NORM = _LOCAL_NORM
-"""The default clipping norm of local DP, at most."""
 
 _DEVIATIONS = 6  # of a Poisson cohort's size above its mean; a round that is full costs privacy
 _REPORTING = 0.8  # the share of clients whose noise must suffice under distributed DP
@@ -226,7 +223,7 @@ def _local(clip: float | _norms.ByNoise, noise: float) -> optax.GradientTransfor
 def _with_default_norm(
     clip: _norms.ByNoise, noise: float, /, updates: Tree, state: Tree, params: Tree = None, **extra: Any
 ) -> tuple[Tree, Tree]:
-    norm: Any = LOCAL_NORM
+    norm: Any = _LOCAL_NORM
     if not _former.applies.value:
         norm = jnp.minimum(clip.bearable(optax.tree.size(updates)), norm)
     return users.local_gaussian(clip=norm, noise=noise).update(updates, state, params, **extra)

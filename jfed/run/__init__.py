@@ -1,8 +1,8 @@
 """Runs algorithms for many rounds and evaluates models; also offers the sweeps and comparisons of `jfed.experiment`."""
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
-from jfed import _moved
 from jfed.run.client_state import init
 from jfed.run.debugging import debug
 from jfed.run.evaluation import Scores, evaluate, evaluate_adapted, evaluate_clients, evaluate_peers
@@ -21,7 +21,6 @@ __all__ = [
     "Quickest",
     "Scores",
     "Sweep",
-    "at_an_end",
     "at_grid_edge",
     "best_setting",
     "compare",
@@ -48,15 +47,11 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Loads comparisons, profiles and sweeps on first use, since they need all methods, models and data sets."""
-    if name in ("Profile", "profile"):
-        from jfed.experiment import profiling
-
-        return getattr(profiling, name)
-    return _moved.name_above(__name__, name)
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    home = {"compare": "comparing", "Profile": "profiling", "profile": "profiling"}.get(name, "sweeps")
+    return getattr(importlib.import_module(f"jfed.experiment.{home}"), name)
 
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
-
-
-_moved.old_paths(__name__)

@@ -8,7 +8,6 @@ from jfed.experiment import protocols
 from jfed.experiment.profiling import Profile as Profile
 from jfed.experiment.sweeps import Quickest as Quickest
 from jfed.experiment.sweeps import Sweep as Sweep
-from jfed.experiment.sweeps import at_an_end as at_an_end
 from jfed.experiment.sweeps import at_grid_edge as at_grid_edge
 from jfed.experiment.sweeps import best_setting as best_setting
 from jfed.experiment.sweeps import quickest_setting as quickest_setting
@@ -33,11 +32,9 @@ from jfed.run.stream import stream_clients as stream_clients
 from typing import Any
 import os
 
-choose: Any
-comparing: Any
 __all__ = [
-    "Moment", "Profile", "Quickest", "Scores", "Sweep", "at_an_end", "at_grid_edge", "best_setting", "compare", "debug",
-    "evaluate", "evaluate_adapted", "evaluate_clients", "evaluate_peers", "init", "iterate", "linear_probe", "profile",
+    "Moment", "Profile", "Quickest", "Scores", "Sweep", "at_grid_edge", "best_setting", "compare", "debug", "evaluate",
+    "evaluate_adapted", "evaluate_clients", "evaluate_peers", "init", "iterate", "linear_probe", "profile",
     "quickest_setting", "scan_rounds", "score", "score_clients", "step", "stream", "stream_clients", "sweep",
     "sweep_table",
 ]

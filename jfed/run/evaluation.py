@@ -27,7 +27,6 @@ from jfed._jax import compatibility
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
 from jfed._programs._probe import influence_each_other
-from jfed._programs._tables import check_clients  # noqa: F401  (released under this module's name)
 from jfed._training import _labels, _linked
 from jfed._user_code import _purity
 from jfed.clients import lanes

@@ -47,7 +47,6 @@ def scan_rounds(
     examples: Tree = (),
     report: Callable[[int, dict], None] | None = None,
     donate: bool = False,
-    judge: Metrics | None = None,
 ) -> tuple[Tree, dict]:
     """Runs many rounds as one compiled program, with sampling, training and evaluation on the device.
 
@@ -78,7 +77,6 @@ def scan_rounds(
         have a name, as `"loss"`, the round's is `"train_loss"`.
       donate: whether the result reuses the memory of `state`; the state passed in, and the params it was
         made from, are then deleted.
-      judge: another name of `metrics`, whose means are then under `"judged"`.
 
     Returns:
       `(state, log)`. The log has each metric of the algorithm's rounds, with a leading axis [T]. If `metrics` is
@@ -93,8 +91,6 @@ def scan_rounds(
             f"evaluations are equally long. Use a divisor of {rounds} for every."
         )
     _validate.parts("scan_rounds", algorithm=algorithm, sampler=sampler, key=key)
-    name = "evaluation" if judge is None else "judged"
-    metrics = _validate.one_of("scan_rounds", metrics=metrics, judge=judge)
     if metrics is not None and not jax.tree.leaves(examples):
         raise ValueError(
             "scan_rounds(examples=()): metrics were given, but there is nothing to evaluate on. Give the test examples "
@@ -114,7 +110,7 @@ def scan_rounds(
         _validate.EXAMPLES.reset(before)
     if _declaration.of(algorithm).needs_all:
         _needs.warn_of_absence(algorithm, population.size, log)
-    return state, log if metrics is None else log | {name: evaluation}
+    return state, log if metrics is None else log | {"evaluation": evaluation}
 
 
 def _scan_rounds(

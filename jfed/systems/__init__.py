@@ -17,7 +17,6 @@
 Simulated joules are no measurement of this machine; keep both apart.
 """
 
-from jfed import _moved
 from jfed.systems import traces
 from jfed.systems.clock import ClockedState, clocked, duration
 from jfed.systems.energy import (
@@ -33,7 +32,7 @@ from jfed.systems.energy import (
     step,
     total,
 )
-from jfed.systems.fleet import Available, Fleet, charging, devices, join_fleets, joined, phones, servers
+from jfed.systems.fleet import Available, Fleet, charging, devices, join_fleets, phones, servers
 from jfed.systems.invitations import InvitingState, inviting
 from jfed.systems.selection import Offer, Selection, fedcs, in_time, losses_of, oort, power_of_choice, tiers, tifl
 from jfed.systems.waiting import Timeline, steps_by_speed, timeline
@@ -61,7 +60,6 @@ __all__ = [
     "in_time",
     "inviting",
     "join_fleets",
-    "joined",
     "links",
     "losses_of",
     "measured",
@@ -77,5 +75,3 @@ __all__ = [
     "total",
     "traces",
 ]
-
-_moved.old_paths(__name__)

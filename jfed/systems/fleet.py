@@ -162,9 +162,6 @@ def join_fleets(*fleets: Fleet) -> Fleet:
     return Fleet(*map(jnp.concatenate, zip(*each, strict=True)))
 
 
-joined = join_fleets  # as older programs call it
-
-
 def of_device(values: jax.Array, ids: jax.Array) -> jax.Array:
     """The numbers of some devices, [C]; NaN for ids that the fleet does not have."""
     found = values if values.ndim == 0 else jnp.take(values, ids, mode="fill", fill_value=jnp.nan)

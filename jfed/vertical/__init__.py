@@ -14,17 +14,14 @@
 The label holder is one of the parties, or a party without columns.
 """
 
-from jfed import _moved
 from jfed.vertical import matching, trees
 from jfed.vertical.asynchronous import VAFLState, vafl
 from jfed.vertical.labels import auc, by_cosine, by_norm, isotropic, marvell, max_norm
 from jfed.vertical.local_steps import FedBCDState, fedbcd
 from jfed.vertical.split import (
-    Alike,
     Crossing,
     SameShapeParties,
     Split,
-    alike,
     coded,
     nbytes,
     same_shape_parties,
@@ -34,14 +31,12 @@ from jfed.vertical.split import (
 from jfed.vertical.transfer import Transfer, transfer
 
 __all__ = [
-    "Alike",
     "Crossing",
     "FedBCDState",
     "SameShapeParties",
     "Split",
     "Transfer",
     "VAFLState",
-    "alike",
     "auc",
     "by_cosine",
     "by_norm",
@@ -59,5 +54,3 @@ __all__ = [
     "trees",
     "vafl",
 ]
-
-_moved.old_paths(__name__)

@@ -60,7 +60,7 @@ def vafl(
     for name, value in seconds.items():
         if not callable(value):
             _validate.positive("vafl", f"seconds[{name!r}]", value, "it is the time that this party takes for a batch")
-    optimizer = statistics.beside(_optimizer.transform_of("vafl", "optimizer", optimizer))
+    optimizer = statistics.with_running_statistics(_optimizer.transform_of("vafl", "optimizer", optimizer))
 
     senders = [name for name in seconds if name != net.holder]
 

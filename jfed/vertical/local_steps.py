@@ -40,7 +40,7 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
       An `Algorithm` whose state is a `FedBCDState`.
     """
     _validate.at_least_one("fedbcd", "steps", steps, "5 is usual")
-    optimizer = statistics.beside(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
+    optimizer = statistics.with_running_statistics(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
 
     @_varying.on_any_types
     def round_fn(state: FedBCDState, batch: Tree, key: jax.Array) -> tuple[FedBCDState, dict]:

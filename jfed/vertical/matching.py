@@ -146,9 +146,6 @@ def join_tables(
     return table
 
 
-joined = join_tables  # as older programs call it
-
-
 def _raised(where: str, items: Sequence[str] | Sequence[bytes], key: bytes) -> list[bytes]:
     """Ids, or points that were received, raised to a secret, on all cores if there are many."""
     _machine.optional("cryptography.hazmat.primitives.asymmetric.x25519", "privacy")

@@ -431,6 +431,3 @@ def same_shape_parties(
         return apart.sent({"parties": own, "head": params["head"]}, columns | {"y": batch["y"]}, key)
 
     return SameShapeParties(init_fn, lambda params, x, key=None: predict(params, x, key), loss_fn, sent_fn)
-
-
-Alike, alike = SameShapeParties, same_shape_parties  # as older programs call them

@@ -26,7 +26,7 @@ RELEASED = [
     (aggregate.attacked(aggregate.mean(), aggregate.mimic(), FEW), f"{TRANSFORM} 396f617f"),
     (robust.clipped(1.0), "rule 09782169"),
     (robust.clipped_adaptive(0.2), "rule 2727b73e"),
-    (robust.by(aggregate.median()), "rule 4f31fa37"),
+    (robust.from_aggregator(aggregate.median()), "rule 4f31fa37"),
     (robust.dissensus(1.5), "attack 444e1216"),
     (robust.gaussian(3.0), "attack 93302ed8"),
     (robust.sending(aggregate.sign_flip()), "attack_fn f32e9023"),

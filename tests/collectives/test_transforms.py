@@ -71,7 +71,7 @@ COMPRESSED = {
     "gathered": compressed.gathered,
     "two_shot": compressed.two_shot,
     "ring": compressed.ring,
-    "butterfly": lambda x: compressed.composed(x, collectives.halving_reduce_scatter, collectives.doubling_all_gather),
+    "butterfly": lambda x: compressed.in_halves(x, collectives.halving_reduce_scatter, collectives.doubling_all_gather),
     "averaged": as_sum(lambda compressor: optax.chain(compressor, compressed.averaged("devices"))),
     "beside psum": beside(jax.lax.psum),
     "beside a ring": beside(collectives.ring_all_reduce),

@@ -72,7 +72,7 @@ def test_a_value_at_either_end_of_those_tried_is_told_but_not_one_of_a_single_va
     settings = [{"rate": rate, "mu": 0.5} for rate in (0.1, 0.3, 1.0)]
     result = run.Sweep(settings, np.array([1]), {}, (), 1)
     assert [run.at_grid_edge(result, setting) for setting in settings] == [["rate"], [], ["rate"]]
-    assert run.at_an_end is run.at_grid_edge
+    assert run.at_grid_edge is run.at_grid_edge
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def swept(make=toy, grid=PULLS, **options):
     options = {
         "init": lambda key: jax.random.uniform(key, (1000,)),
         "sampler": TABLE,
-        "judge": lambda w: {"norm": jnp.sqrt(jnp.sum(w**2))},  # another name of `evaluate`
+        "evaluate": lambda w: {"norm": jnp.sqrt(jnp.sum(w**2))},
         "rounds": ROUNDS,
         "progress": False,
     } | options
@@ -61,7 +61,7 @@ def test_a_run_of_a_sweep_equals_the_run_alone(client_map):
         return fedavgm(work, momentum=momentum, client_map=client_map)
 
     grid = {"learning_rate": [0.05, 0.3], "momentum": [0.0, 0.5, 0.9]}
-    result = swept(make, grid, init=init, judge=judge, sampler=SAMPLER, seeds=2, keep_params=True)
+    result = swept(make, grid, init=init, evaluate=judge, sampler=SAMPLER, seeds=2, keep_params=True)
     assert result.settings[4] == {"learning_rate": 0.3, "momentum": 0.5}
 
     algorithm = make(**result.settings[4])
@@ -168,8 +168,8 @@ def test_a_run_that_diverges_harms_no_other_and_is_never_best():
             lambda: swept(memory=1),
             r"sweep\(memory=1\): one setting alone needs .* Train fewer clients .* or raise `memory`",
         ),
-        (lambda: swept(judge=lambda w: {"w": w}), r"sweep\(evaluate\): metric 'w' has shape \(1000,\)"),
-        (lambda: swept(judge=None), r"sweep\(evaluate=None\): there is no metric .* Give `evaluate`, a function"),
+        (lambda: swept(evaluate=lambda w: {"w": w}), r"sweep\(evaluate\): metric 'w' has shape \(1000,\)"),
+        (lambda: swept(evaluate=None), r"sweep\(evaluate=None\): there is no metric .* Give `evaluate`, a function"),
     ],
 )
 def test_bad_input_is_an_error_of_one_line(call, message):

@@ -143,8 +143,8 @@ def test_the_adaptive_radius_is_of_the_nearest_messages():
 @functools.cache
 def rules_program():
     rules = {
-        "median": robust.by(aggregate.median()),
-        "buckets": robust.by(aggregate.bucketing(aggregate.mean(), 2)),
+        "median": robust.from_aggregator(aggregate.median()),
+        "buckets": robust.from_aggregator(aggregate.bucketing(aggregate.mean(), 2)),
     }
     return jax.jit(
         lambda models, arrives: {
@@ -163,7 +163,7 @@ def test_any_aggregator_is_a_rule_over_own_model_and_messages():
 
 @pytest.mark.slow
 def test_the_mean_as_a_rule_is_plain_gossip():
-    rule = robust.robust(mix.sparse(), robust.by(aggregate.mean()))
+    rule = robust.robust(mix.sparse(), robust.from_aggregator(aggregate.mean()))
     found = jax.jit(lambda models, arrives: mixed(rule, models, arrives=arrives))(MODELS, ~LOST)
     problem.close(found, plain_program()(MODELS, ~LOST), 1e-5)
 
@@ -351,7 +351,10 @@ def test_a_method_trains_with_it_in_one_program():
         (lambda: robust.clipped(-1.0), r"clipped\(radius=-1.0\): radius must lie in \[0, inf\]"),
         (lambda: robust.clipped(np.nan), "clipped"),
         (lambda: robust.clipped_adaptive(0.0), r"clipped_adaptive\(byzantine_weight=0.0\)"),
-        (lambda: robust.by(aggregate.centred_clipping(1.0)), r"from_aggregator\(aggregator\): it has state"),
+        (
+            lambda: robust.from_aggregator(aggregate.centred_clipping(1.0)),
+            r"from_aggregator\(aggregator\): it has state",
+        ),
         (lambda: robust.from_aggregator(aggregate.foolsgold(N)), r"it has state.*history=False"),
         (lambda: robust.dissensus(0.0), r"dissensus\(epsilon=0.0\)"),
         (lambda: robust.gaussian(-1.0), r"gaussian\(scale=-1.0\)"),
@@ -382,7 +385,7 @@ def trace(method):
 
 def test_a_peer_without_neighbours_keeps_its_model():
     pair = topology.from_matrix([[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]])
-    rule = robust.robust(mix.sparse(), robust.by(aggregate.median()))
+    rule = robust.robust(mix.sparse(), robust.from_aggregator(aggregate.median()))
     got = jax.jit(lambda x: mixed(rule, x, net=pair))(jnp.array([1.0, 3.0, 7.0]))
     np.testing.assert_allclose(got, [2, 2, 7])
 

@@ -141,9 +141,11 @@ MIXINGS = {  # as functions of a number near 1
     "on a mesh": lambda x: mix.on_mesh(mesh.make((8,), ("peers",))),
     "clipped, dissensus": lambda x: under(robust.dissensus(1.5 * x), robust.clipped(2 * x)),
     "adaptive, noise": lambda x: under(robust.gaussian(x), robust.clipped_adaptive(0.17 * x)),
-    "median, alie": lambda x: under(robust.sending(aggregate.alie(0.5 * x)), robust.by(aggregate.median())),
-    "norm clipping": lambda x: robust.robust(mix.sparse(), robust.by(aggregate.norm_clipping(2 * x))),
-    "geometric median": lambda x: robust.robust(mix.sparse(), robust.by(aggregate.geometric_median())),
+    "median, alie": lambda x: under(
+        robust.sending(aggregate.alie(0.5 * x)), robust.from_aggregator(aggregate.median())
+    ),
+    "norm clipping": lambda x: robust.robust(mix.sparse(), robust.from_aggregator(aggregate.norm_clipping(2 * x))),
+    "geometric median": lambda x: robust.robust(mix.sparse(), robust.from_aggregator(aggregate.geometric_median())),
 }
 TORUS = topology.torus(4, 4)
 

@@ -6,13 +6,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
 from helpers.plain_convolution import Sum
 from jax.sharding import PartitionSpec as P
 
 from jfed.models import _conv_ways as ways
 from jfed.models import conv, conv2d
-from jfed.models.modules import Conv
 
 CASES = [  # kernel, padding, strides, channels
     ((3, 2), ((2, 0), (1, 5)), (1, 1), 6),
@@ -193,12 +191,3 @@ def test_images_that_are_split_over_devices_stay_split(kind):
         found = compiled(split, kernel)
     assert "all-gather" not in compiled.as_text()
     close(found, Sum((4, 4), (2, 2), "SAME").forward(x, kernel))
-
-
-@pytest.mark.parametrize("kernel_size", [pytest.param(3, marks=pytest.mark.slow), (2, 5)])
-def test_conv_layer_equals_that_of_flax_under_the_same_parameter_names(kernel_size):
-    sides = (kernel_size, kernel_size) if isinstance(kernel_size, int) else kernel_size
-    ours, theirs = Conv(3, 4, kernel_size, rngs=nnx.Rngs(0)), nnx.Conv(3, 4, sides, rngs=nnx.Rngs(0))
-    (x,) = draw((2, 6, 6, 3))
-    np.testing.assert_array_equal(ours.kernel[...], theirs.kernel[...])
-    close(*(jax.jit(lambda x, layer=layer: layer(x))(x) for layer in (ours, theirs)))

@@ -5,7 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed.models import conv2d, winograd
+from jfed._cpu import winograd
+from jfed.models import conv2d
 
 
 def direct(x, kernel):

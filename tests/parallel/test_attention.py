@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jfed import mesh
 from jfed._jax import bodies
 from jfed.analysis import count
-from jfed.parallel import attention
+from jfed.parallel.layers import attention
 
 B, T, HEADS, D = 2, 32, 8, 4
 WAYS = {

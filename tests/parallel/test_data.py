@@ -85,7 +85,7 @@ def test_simulated_workers_and_microbatches_do_so_too(n, accumulate):
 
 def test_gradients_of_a_plain_loss_are_accumulated_to_their_mean():
     one = jax.value_and_grad(lambda w, x, key: jnp.mean((w - x) ** 2) / 2)
-    mean = jax.jit(parallel.data.accumulated(one, np.float32(0)))
+    mean = jax.jit(parallel.replicated.data.accumulated(one, np.float32(0)))
     assert mean(0.0, np.float32([[1, 3], [5, 7]]), KEY) == (10.5, -4.0)
 
 

@@ -8,7 +8,8 @@ import optax
 import pytest
 
 from jfed import mesh
-from jfed.parallel import layered, on_mesh, pipedream, schedules, transformer
+from jfed.parallel import on_mesh, pipedream, schedules, transformer
+from jfed.parallel.layers import layered
 from jfed.parallel.pipeline import _split_backward, weights
 
 SCHEDULES = {

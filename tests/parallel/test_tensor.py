@@ -12,7 +12,8 @@ from jax.sharding import PartitionSpec
 from jfed import mesh, models
 from jfed._jax import bodies
 from jfed.analysis import count
-from jfed.parallel import conjugate, networks, tensor
+from jfed.parallel import conjugate, tensor
+from jfed.parallel.layers import networks
 
 B, T, H, HIDDEN, V = 2, 8, 4, 12, 8
 LAYOUTS = {"whole": tensor.WHOLE, "split": tensor.SPLIT, "overlapped": tensor.OVERLAPPED}

@@ -18,7 +18,8 @@ from helpers.own_maps import MAPS
 from jax import P, lax
 
 from jfed import _reverse, algorithms, availability, clients, collectives, core, local, models, parallel
-from jfed.parallel import Functions, Parts, conjugate, layered, pipeline, schedules
+from jfed.parallel import Functions, Parts, conjugate, pipeline, schedules
+from jfed.parallel.layers import layered
 
 KEY, B, H = jax.random.key(0), 32, 4
 CHECKS = [check_reverse, check_forward]

@@ -159,6 +159,8 @@ FOLDERS_SINCE_522A9E8 = [*SINCE_522A9E8, *(f"{name}_killed" for name in KILLED_S
 REPEATED_BY_369394C = "two_seeds two_seeds_killed tuned tuned_killed objects rows rows_killed table".split()
 _AGAIN = "two_seeds objects rows table attack links python private_fleet secure_grid budgets dp_fedavg strategy".split()
 REPEATED_BY_522A9E8 = [*_AGAIN, *(f"{name}_killed" for name in _AGAIN if name in EVERY_KILLED)]
+_IN_0_8 = [*_AGAIN[:-2], *"strategy tuned subroutine flax_head convex graph tasks untrained".split()]
+REPEATED_BY_E13EE5FA = [*_IN_0_8, *(f"{name}_killed" for name in _IN_0_8 if name in EVERY_KILLED)]
 
 
 def compare(folder, more_seeds=0, **changes):

@@ -51,7 +51,7 @@ def doubtful_run(folder):
     given = algorithms.fedavg(WORK), sampling.full(steps=WORK.steps), problem.POPULATION, problem.PARAMS
     opened = report.open_run(folder, {"rounds": 1})
     with warnings.catch_warnings(action="ignore"):
-        list(experiment.record(opened, *given, jax.random.key(0), rounds=1, judge=judge))
+        list(experiment.record(opened, *given, jax.random.key(0), rounds=1, evaluate=judge))
     report.save(opened, rules=data.read_table(ROWS, label="outcome").rules)
 
 

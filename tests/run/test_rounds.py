@@ -139,12 +139,6 @@ def test_a_run_evaluates_itself_and_reports_on_the_way():
         np.testing.assert_allclose(found[i], np.abs(np.arange(5) - row["train_loss"]).mean(), rtol=1e-5)
 
 
-@pytest.mark.slow
-def test_metrics_may_be_given_under_another_name():
-    _, log = scan(2, judge=distance, examples=jnp.arange(5.0))
-    assert log["judged"]["distance"].shape == (1,)
-
-
 def test_a_run_on_cores_goes_on_in_the_same_bits():
     work = ClientWork(
         steps=lambda size: size,
@@ -184,10 +178,6 @@ def test_learning_rates_run_side_by_side_as_they_run_alone():
         (lambda: scan(6, every=4), r"scan_rounds\(rounds=6, every=4\): every must divide rounds"),
         (lambda: scan(6, every=0), r"scan_rounds\(every=0\)"),
         (lambda: scan(6, metrics=distance), r"there is nothing to evaluate on. Give the test examples"),
-        (
-            lambda: scan(6, metrics=distance, judge=distance),
-            r"scan_rounds\(metrics, judge\): these name the same argument; give only metrics",
-        ),
         (lambda: iterate(rounds=2, every=0), r"iterate\(every=0\)"),
         (lambda: iterate(rounds=8, start=-1), r"iterate\(start=-1\): start must lie in \[0, 8\]"),
         (lambda: iterate(rounds=8, start=9), r"iterate\(start=9\): start must lie in \[0, 8\]"),

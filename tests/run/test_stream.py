@@ -17,7 +17,7 @@ from problem import PARAMS, POPULATION, SIZES, examples_of
 
 from jfed import data, ledger, mesh, parallel, run, sampling, tree
 from jfed.algorithms import federated
-from jfed.clients import dealt, lanes, vectorised
+from jfed.clients import lanes, preassigned, vectorised
 from jfed.core import Algorithm, ClientWork
 
 KEY = jax.random.key(2)
@@ -135,7 +135,7 @@ def remembering(client_map):
 def test_a_run_over_devices_is_the_run_on_one_and_traced_once(shape, names):
     """Whoever comes, few or many, and whatever state the clients keep on the mesh."""
     devices = mesh.make(shape, names)
-    method, traces = counted(remembering(dealt(devices, lanes(2))))
+    method, traces = counted(remembering(preassigned(devices, lanes(2))))
     state, rows_apart = method.init(MODEL), NamedSharding(devices, P("clients"))
     state = state._replace(uplink=jax.device_put(state.uplink, rows_apart))
     moments = list(stream(method, VARIED, state=state, rounds=4, every=4, mesh=devices))
@@ -153,7 +153,7 @@ def test_methods_that_remember_broadcast_or_stack_run_over_devices(name):
     """Each sees clients or messages in another way than a plain mean does."""
     sampler = sampling.uniform(5, steps=methods.METHODS[name][0].steps)
     found = []
-    for options in ({"client_map": dealt(DEVICES, lanes(2)), "mesh": DEVICES}, {"client_map": vectorised()}):
+    for options in ({"client_map": preassigned(DEVICES, lanes(2)), "mesh": DEVICES}, {"client_map": vectorised()}):
         method = methods.make(name, options.pop("client_map"))
         found.append(by_client(stream(method, sampler, state=method.init(PARAMS), rounds=2, every=2, **options)))
     problem.close(*found)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from jfed import privacy
 from jfed.experiment.cell import Cell
-from jfed.privacy.mechanisms import LOCAL_NORM
+from jfed.privacy.budgets import _LOCAL_NORM as LOCAL_NORM
 from jfed.report._folder import has_former_defaults
 
 

@@ -1,5 +1,1 @@
 """Turns the arguments of `compare` into cells: `_design`, then for each cell `_routing`, `_sources` and `_cells`."""
-
-from jfed._moved import old_paths
-
-old_paths(__name__)

@@ -11,7 +11,6 @@ so that peers with equal models keep them to the last bit.
     devices      dense  sparse  automatic  on_mesh
 """
 
-from jfed import _moved
 from jfed.gossip.mix.devices import automatic, dense, on_mesh, sparse
 from jfed.gossip.mix.weights import (
     Coming,
@@ -21,7 +20,6 @@ from jfed.gossip.mix.weights import (
     Weights,
     column,
     decoded,
-    heard_by_all,
     mass_replaced,
     mass_returned,
     nothing,
@@ -43,7 +41,6 @@ __all__ = [
     "column",
     "decoded",
     "dense",
-    "heard_by_all",
     "mass_replaced",
     "mass_returned",
     "nothing",
@@ -56,5 +53,3 @@ __all__ = [
     "sparse",
     "weights_of",
 ]
-
-_moved.old_paths(__name__)

@@ -139,9 +139,6 @@ def received_by_all(topology: Topology, weights: Weights) -> jax.Array:
     return ~jnp.zeros(peers(topology), bool).at[source].max(missed)
 
 
-heard_by_all = received_by_all
-
-
 def _total(own: jax.Array, heard: jax.Array) -> jax.Array:
     return programs.with_derivative_of_identity(_rounded_to_one, own + jnp.sum(heard, 0))
 

@@ -21,7 +21,6 @@ each peer, so a ring of 20,000 peers is small, and a star of as many takes 5 GB.
 computed once before anything compiles.
 """
 
-from jfed import _moved
 from jfed.gossip.topology.graph import (
     Topology,
     edges,
@@ -102,5 +101,3 @@ __all__ = [
     "torus",
     "uniform",
 ]
-
-_moved.old_paths(__name__)

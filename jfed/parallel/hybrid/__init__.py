@@ -17,7 +17,6 @@ Source: Krizhevsky 2014 (arXiv:1404.5997), section 4; the schemes are its (a), (
 Notation: n workers, b examples of each, B = n b in a batch, F features of an example; a layer has I inputs, O units.
 """
 
-from jfed import _moved
 from jfed.parallel.hybrid.models import (
     Dense,
     HybridModel,
@@ -51,5 +50,3 @@ __all__ = [
     "in_turns",
     "whole",
 ]
-
-_moved.old_paths(__name__)

@@ -147,7 +147,7 @@ def _hybrid(
 ) -> Algorithm:
     abstract = isinstance(workers, AbstractMesh)
     team = _workers.Workers(workers.size, workers.axis_names, workers) if abstract else _workers.of(where, workers)
-    optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     same, dense_optimizer = dense_optimizer is None, optimizer if dense_optimizer is None else dense_optimizer
     dense_optimizer = _optimizer.transform_of(where, "dense_optimizer", dense_optimizer)
     mean = _workers.mean(where, team, all_reduce, None)

@@ -74,7 +74,7 @@ def transformer(
       overlap: send the messages of `sequence_parallel` around rings of permutes, during matrix products.
       attention: `(q, k, v) -> out`, [b, T, heads, H / heads] each, causal; by default `jax.nn.dot_product_attention`.
         Where the mesh splits the sequence, `sequence_attention` is used instead.
-      sequence_attention: `(q, k, v, axis_name) -> out`, such as those of `jfed.parallel.attention`.
+      sequence_attention: `(q, k, v, axis_name) -> out`, such as those of `jfed.parallel.layers.attention`.
       compute_dtype: of activations, messages and the factors of matrix products. Parameters keep their dtype, and
         norms, sums and the loss are float32.
       feed_forward: such as `mixture_of_experts(...)`; by default an MLP of 4 H hidden units with GELU. Its balance loss

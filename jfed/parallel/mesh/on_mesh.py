@@ -175,7 +175,7 @@ def on_mesh(
     """
     where = "on_mesh"
     _validate.at_least_one(where, "microbatches", microbatches, "use 1 to process the whole batch at once")
-    optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     all_reduce = _workers.all_reduce_of(where, all_reduce)
     _validate.flags(where, fully_sharded=fully_sharded, stacked=stacked, gather_once=gather_once)
     _validate.flags(where, gradient_norm=gradient_norm)

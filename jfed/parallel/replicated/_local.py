@@ -135,7 +135,7 @@ def checked(
         )
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
     checked_inner, checked_outer = (
-        statistics.beside(_optimizer.transform_of(where, name, given))
+        statistics.with_running_statistics(_optimizer.transform_of(where, name, given))
         for name, given in (("inner", inner), ("outer", outer))
     )
     return Local(where, team, _gradient_of(where, loss, team), checked_inner, checked_outer, steps, completed)

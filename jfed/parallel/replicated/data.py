@@ -106,7 +106,7 @@ def data_parallel(
     """
     where = "data_parallel"
     team = _workers.of(where, workers)
-    optimizer = statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     mean = _workers.mean(where, team, all_reduce, uplink)
     one = _losses.total_and_gradient(where, loss)
     _validate.flags(where, gradient_norm=gradient_norm)

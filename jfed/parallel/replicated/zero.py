@@ -217,7 +217,7 @@ def _zero(
         if gradient_norm:
             metrics["gradient_norm"] = jnp.sqrt(lax.psum(squared_length(gradient), team.axis_name))
         gradient = gradient if clip_norm is None else clipped(gradient)
-        updates, state = statistics.beside(_of_shares(optimizer, params, team)).update(
+        updates, state = statistics.with_running_statistics(_of_shares(optimizer, params, team)).update(
             gradient, state, mine, value=value
         )
         whole = all_gather(_optimizer.stepped(mine, updates), team.axis_name)

@@ -26,7 +26,6 @@ Notation: p devices, r one of them, m microbatches, v chunks of the model on a d
 stage's forward pass and of its gradients of input and weights.
 """
 
-from jfed import _moved
 from jfed.parallel.schedules.kinds import fused, gpipe, interleaved, naive, one_f_one_b, one_f_one_b_lockstep, zb_h1
 from jfed.parallel.schedules.table import (
     BACKWARD,
@@ -66,5 +65,3 @@ __all__ = [
     "to_orders",
     "zb_h1",
 ]
-
-_moved.old_paths(__name__)

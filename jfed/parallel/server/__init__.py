@@ -6,7 +6,6 @@ simulated, recorded       arrivals of gradients: drawn from workers' speeds, or 
 scale_by_age, delay_compensation, adaptive_delay_compensation    corrections of stale gradients
 """
 
-from jfed import _moved
 from jfed.parallel.server.arrivals import Arrivals, Event, Trace, recorded, simulated, trace
 from jfed.parallel.server.asynchronous import (
     adaptive_delay_compensation,
@@ -15,7 +14,7 @@ from jfed.parallel.server.asynchronous import (
     random_batch,
     scale_by_age,
 )
-from jfed.parallel.server.parameter_server import Served, run_server, run_worker, serve, work
+from jfed.parallel.server.parameter_server import Served, run_server, run_worker
 
 __all__ = [
     "Arrivals",
@@ -30,10 +29,6 @@ __all__ = [
     "run_server",
     "run_worker",
     "scale_by_age",
-    "serve",
     "simulated",
     "trace",
-    "work",
 ]
-
-_moved.old_paths(__name__)

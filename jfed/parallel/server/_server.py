@@ -60,7 +60,7 @@ def parts_of(
             "one such as scale_by_age(), or None for no correction."
         )
     return Parts(
-        statistics.beside(_optimizer.transform_of(where, "optimizer", optimizer)),
+        statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer)),
         optax.with_extra_args_support(correction),
         buffer,
     )

@@ -3,7 +3,7 @@
 Each of n workers fetches the latest model, computes a gradient on a batch, sends it to the server, and fetches again;
 the server steps at once. No worker waits, but a gradient is stale by the steps made while it was computed.
 
-The order of arrivals does not depend on the training, so it is an argument: `jfed.parallel.arrivals`.
+The order of arrivals does not depend on the training, so it is an argument: `jfed.parallel.server.arrivals`.
 
 Batches are drawn from the run's seed, the worker and the worker's own count, never from the order of arrival. The seed
 is drawn from the key of the run's first round, so runs with different keys differ in batches and speeds.
@@ -90,7 +90,7 @@ def asynchronous(
       the previous event, and `fetched`, [n] bool.
 
     >>> from jfed import availability
-    >>> from jfed.parallel.arrivals import simulated
+    >>> from jfed.parallel.server.arrivals import simulated
     >>> arrivals = simulated(availability.per_step([1.0, 1.0]))
     >>> method = asynchronous(
     ...     lambda w, x, key: w**2 / 2,

@@ -195,10 +195,6 @@ def run_worker(
     return end.number
 
 
-serve, work = run_server, run_worker
-"""The names of these functions in earlier programs."""
-
-
 class _Session:
     """A server and its workers, from the first model sent to the T-th gradient.
 

@@ -15,7 +15,6 @@ The functions are pure, and messages are bytes and arrays, so that the same code
 the protocol, and may be curious: messages are not signed, so a server that lies about public keys can read updates.
 """
 
-from jfed import _moved
 from jfed.privacy.secagg.protocol import (
     Client,
     Plan,
@@ -51,5 +50,3 @@ __all__ = [
     "unmask",
     "unmasked",
 ]
-
-_moved.old_paths(__name__)
