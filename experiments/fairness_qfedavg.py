@@ -312,4 +312,4 @@ def draw(whole: report.Run, config: Config, spreads: dict, results: dict) -> Non
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

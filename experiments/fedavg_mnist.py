@@ -142,4 +142,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -119,4 +119,4 @@ def frequency_baseline(train, test) -> float:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

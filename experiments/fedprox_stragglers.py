@@ -238,4 +238,4 @@ def two_digits(rng: np.random.Generator, labels: np.ndarray, num_clients: int) -
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

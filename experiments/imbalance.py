@@ -230,4 +230,4 @@ def readable(value: str | float) -> str:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"lanes": 1}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -263,5 +263,4 @@ def all_examples(population: core.Population, key: jax.Array, t: jax.Array) -> c
 
 
 if __name__ == "__main__":
-    former = {"batch_size": 32, "learning_rates": (0.05, 0.1), "delays": (0, 2)}  # of the smoke run
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults=former, join=True, participants="workers")
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="workers")

@@ -212,5 +212,4 @@ def a_day(config: Config) -> dict[str, tuple[np.ndarray, np.ndarray]]:
 
 
 if __name__ == "__main__":
-    ways = ("all of 100", "first 100 of 130", "tiers of speed", "highest loss", "Oort")
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"ways": ways}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

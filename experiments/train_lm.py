@@ -142,7 +142,7 @@ def main(config: Config) -> None:
             "train_lm(steps, every, batch_size): each must be at least 1; leave them out for the defaults."
         )
     setup = setup_of(config)
-    # The folder records the task without the placement, so that a run can be resumed on another mesh.
+    # The folder records the task without the placement, so that --accept-changes resumes a run on another mesh.
     task = Task(**{field.name: getattr(config, field.name) for field in dataclasses.fields(Task)})
     windows_of_text = experiment.language_task(
         setup.model,

@@ -148,4 +148,4 @@ def main(config: Config) -> None:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, former_defaults={"ways": WAYS[:3]}, join=True)
+    experiment.cli(main, Config, smoke=SMOKE, join=True)

@@ -48,7 +48,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "peer_methods.py": ["gossip/common"],
     "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
     "released/": [
-        "released finished_runs[two_seeds finished_runs[objects finished_runs[subroutine",
+        "released finished_runs[two_seeds finished_runs[objects finished_runs[subroutine set_aside_whole",
         "python_versions",
     ],
 }

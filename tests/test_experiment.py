@@ -403,15 +403,6 @@ def test_smoke_replaces_only_settings_that_were_not_given(monkeypatch, tmp_path,
     assert (chosen[0].rounds, chosen[0].epochs) == (run, 1)  # a saved file lists the defaults too
 
 
-@pytest.mark.parametrize(("flags", "rounds"), [([], 50), (["--rounds", "100"], 100)])
-def test_a_former_default_does_not_replace_a_given_value_that_is_the_default(monkeypatch, tmp_path, flags, rounds):
-    chosen = []
-    report.open_run(tmp_path, {"rounds": 50})
-    monkeypatch.setattr("sys.argv", ["script", "--resume", "--out", str(tmp_path), *flags])
-    experiment.cli(chosen.append, Settings, smoke={}, former_defaults={"rounds": 50})
-    assert chosen[0].rounds == rounds
-
-
 def test_a_tracker_may_be_added_on_resume_and_gets_every_seed_and_cell(tmp_path):
     experiment.over_seeds("test", options(out=tmp_path / "run", seeds=2), counted([]))
     experiment.over_seeds("test", options(out=tmp_path / "run", seeds=3, resume=True, track="tensorboard"), counted([]))

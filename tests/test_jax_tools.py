@@ -242,7 +242,6 @@ NOT_IN_A_METHOD = {
     "experiment.script": "cli",
     "models._from_flax._flax": "linen_layers_told",
     "parallel.layers._transposes": "_watch_maps",
-    "privacy._former": "continued",
     "statistics": "vjp",
 }
 

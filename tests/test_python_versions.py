@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from released import closures
 
+from jfed._storage import migrate
 from jfed._user_code import _variables
 from jfed.algorithms._python._references import References
 from jfed.experiment import _source_text
@@ -82,6 +83,8 @@ def test_server_and_node_name_a_function_by_the_same_path(round):
 @pytest.fixture
 def of_python_3_11(tmp_path):
     shutil.unpack_archive(Path(closures.__file__).with_name("closures_522a9e8.zip"), tmp_path)
+    for config in tmp_path.rglob("config.json"):  # no later release runs on that Python
+        migrate.renew(config.parent)
     return tmp_path
 
 

@@ -1,11 +1,9 @@
 """What any release has stored opens whole, and its runs go on or name the correction that forbids it."""
 
-import dataclasses
 import functools
 import json
 import re
 import shutil
-import warnings
 import zipfile
 from pathlib import Path
 
@@ -16,20 +14,15 @@ import problem
 import pytest
 from helpers import tiny_models
 from helpers.cases import cases
-from helpers.small_comparisons import cells_of
-from released import adapter, comparisons, costs, paper, runs, scaled, stored, study, tables, wrappers
+from released import adapter, comparisons, paper, runs, scaled, stored, study
 
-from jfed import checkpoint, clients, collectives, compress, data, ledger, local, mesh, messages, models, report, run
+from jfed import checkpoint, compress, data, ledger, local, messages, models, report, run
 from jfed._training import _choices
 from jfed.data._corpus import _store
-from jfed.experiment import _described, _released
-from jfed.experiment._released import _checksums
-from jfed.experiment.folder._identity import Description
-from jfed.report._folder import has_former_defaults, of_seeds
+from jfed.experiment import _described
 
 RELEASED = Path(__file__).parent / "released"
 RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c", "522a9e8", "e13ee5fa"]
-RUNS = [(name, release) for name in runs.RECORDED for release in RELEASES]
 FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:5]]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_A63D3AA for release in RELEASES[3:5]]
 FOLDERS += [(name, release) for name in comparisons.FOLDERS_SINCE_60C406B for release in RELEASES[4:5]]
@@ -37,9 +30,7 @@ FOLDERS += [(name, "369394c") for name in comparisons.REPEATED_BY_369394C]
 FOLDERS += [(name, "369394c") for name in comparisons.FOLDERS_SINCE_369394C]
 FOLDERS += [(name, "522a9e8") for name in (*comparisons.REPEATED_BY_522A9E8, *comparisons.FOLDERS_SINCE_522A9E8)]
 FOLDERS += [(name, "e13ee5fa") for name in comparisons.REPEATED_BY_E13EE5FA]
-QUICK = [("two_seeds", "3ddd1f5"), ("grid", "3ddd1f5"), ("objects", "a63d3aa"), ("subroutine_killed", "60c406b")]
-QUICK += [("python_killed", "369394c"), ("flax_head_killed", "369394c"), ("flax_remat", "369394c")]
-QUICK += [("secure_grid_killed", "522a9e8"), ("links_killed", "e13ee5fa")]
+LAST = RELEASES[-1]  # whose runs go on
 OF_THE_MACHINE = {
     "step_seconds",
     "step_seconds_ethernet",
@@ -64,39 +55,40 @@ def same(params, end):
         np.testing.assert_allclose(found[name], values, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
-@pytest.mark.parametrize(("name", "left"), cases(RUNS[0], RUNS[-1], further=RUNS[1:-1]), indirect=["left"])
-def test_a_run_folder_of_the_released_kit_opens_and_resumes(name, left):
+@pytest.mark.parametrize("name", cases("federated", further=["peers"]))
+@pytest.mark.parametrize("left", [LAST], indirect=True)
+def test_a_run_folder_of_the_last_release_resumes(name, left):
     folder, ends = left
     before = report.rows(folder / name)
-    assert [row["round"] for row in before] == [1, 2]
     same(runs.record(name, folder / name, runs.ROUNDS), ends[name])
     assert report.rows(folder / name)[:2] == before
 
 
-@pytest.mark.parametrize("name", cases("central_dp", further=list(runs.PRIVATE)[1:]))
-def test_a_recorded_private_run_keeps_the_defaults_that_it_began_with(name, tmp_path):
-    shutil.unpack_archive(RELEASED / "private_369394c.zip", tmp_path)
-    end = json.loads((tmp_path / "ends.json").read_text())[name]
-    runs.record(name, tmp_path / name, 3)  # which writes a checkpoint of today
-    same(runs.record(name, tmp_path / name, runs.ROUNDS), end)
-    with pytest.raises(AssertionError):
-        same(runs.record(name, tmp_path / "new", runs.ROUNDS), end)
-
-
 @pytest.mark.parametrize("name", cases("local_dp", further=[name for name in runs.PRIVATE if name != "local_dp"]))
-@pytest.mark.parametrize("release", RELEASES[6:])
-def test_a_recorded_run_with_the_second_privacy_defaults_resumes(name, release, tmp_path):
-    shutil.unpack_archive(RELEASED / f"private_{release}.zip", tmp_path)
-    assert [row["round"] for row in report.rows(tmp_path / name)] == [1, 2]
-    assert not has_former_defaults(tmp_path / name)
+def test_a_private_run_of_the_last_release_resumes(name, tmp_path):
+    shutil.unpack_archive(RELEASED / f"private_{LAST}.zip", tmp_path)
     same(runs.record(name, tmp_path / name, runs.ROUNDS), json.loads((tmp_path / "ends.json").read_text())[name])
 
 
-def test_further_seeds_of_a_released_run_keep_its_defaults(tmp_path):
-    shutil.unpack_archive(RELEASED / "private_369394c.zip", tmp_path)
-    for name, is_former in (("central_dp", True), ("new", False)):
-        whole = report.open_run(tmp_path / name, {"rounds": runs.ROUNDS}, resume=True)
-        assert [has_former_defaults(seed.folder) for seed in of_seeds(whole, 2)] == [is_former] * 2
+@pytest.mark.parametrize("left", RELEASES[:-1], indirect=True)
+def test_a_run_of_an_earlier_release_is_not_trained_on_and_stays_as_it_is(left):
+    folder = left[0] / "federated"
+    before = report.rows(folder)
+    with pytest.raises(ValueError, match="0.7 or earlier.* corrected since.* Train it anew in another folder"):
+        runs.record("federated", folder, runs.ROUNDS)
+    assert report.rows(folder) == before and len(before) == 2
+
+
+@pytest.mark.parametrize("archive", sorted(RELEASED.glob("*.zip")), ids=lambda path: path.stem)
+def test_all_rows_and_finished_comparisons_of_a_stored_sample_are_read(archive, tmp_path):
+    shutil.unpack_archive(archive, tmp_path)
+    for path in tmp_path.rglob("metrics.jsonl"):
+        assert len(report.rows(path.parent)) == len(path.read_text().splitlines())
+    for folder in (path.parent for path in tmp_path.rglob("cells.json")):
+        try:
+            assert report.read_comparison(folder).table()
+        except ValueError as error:
+            assert "has not finished" in str(error)
 
 
 @pytest.mark.parametrize("name", [*runs.RECORDED, *runs.CHECKPOINTED])
@@ -226,67 +218,52 @@ def test_a_comparison_of_the_released_kit_opens(name, compared):
             report.read_comparison(folder / name)
 
 
-def faults_of(name, release):
-    """The words with which a folder is refused until its differences from today's runs are accepted."""
-    name = name.removesuffix("_killed")
-    if name in ("private_fleet", "dp_sgd", "secure_grid", "budgets") and release == "369394c":
-        return "defaults for privacy of jfed 0.6"
-    if name in ("two_seeds", "subroutine") and release in RELEASES[:5]:
-        return "the variables that your functions read"
-    if name == "table":
-        return "without the test examples"
-    return {"flax_remat": "hidden/kernel.* for the head", "forget": "fits scaling", "table": "fits scaling"}.get(name)
+CORRECTED = {"table": "fits scaling", "convex": "rand_k now", "convex_killed": "rand_k now"}
+QUICK = "two_seeds", "objects", "subroutine_killed", "python_killed", "secure_grid_killed", "links_killed"
+RESUMED = [name for name in comparisons.REPEATED_BY_E13EE5FA if name not in CORRECTED]
 
 
-def resumed(folder, release, **changes):
-    """Resumes a folder; one that holds a wrong or doubtful result goes on as it began once that is accepted."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*hardly any signal")
-        if faults := faults_of(folder.name, release):
-            with pytest.raises(ValueError, match=f"{faults}.*--accept-changes"):
-                comparisons.compare(folder, **changes)
-            assert "precede a change" in comparisons.compare(folder, accept_changes=True, **changes).caption
-        return comparisons.compare(folder, **changes)
+@pytest.mark.parametrize("release", [LAST])
+@pytest.mark.parametrize("name", cases("table", further=["convex_killed"]))
+def test_a_comparison_of_the_last_release_names_the_correction_that_applies_to_it(name, compared):
+    with pytest.raises(ValueError, match=f"{CORRECTED[name]}.*--retrain-changed"):
+        comparisons.compare(compared[0] / name)
 
 
-@pytest.mark.parametrize("release", RELEASES[5:7])
-def test_runs_of_dp_fedavg_with_a_large_delta_are_trained_anew(compared):
-    with pytest.raises(ValueError, match=r"default delta of at most 1e-5\) since .* trained. To train it anew"):
-        comparisons.compare(compared[0] / "dp_fedavg", accept_changes=True)
+@pytest.mark.parametrize("release", cases("522a9e8", further=RELEASES[2:6]))
+def test_a_comparison_of_an_earlier_release_is_refused_and_then_set_aside_whole(compared):
+    folder, (end, _) = compared[0] / "two_seeds", compared[1]["two_seeds"]
+    with pytest.raises(ValueError, match="corrected since.*--retrain-changed"):
+        comparisons.compare(folder, accept_changes=True)
+    comparisons.compare(folder, methods=["fedavg"], seeds=1, retrain_changed=True)
+    same_results(report.read_comparison(folder / "set_aside" / "1"), end)
+    assert [cell.method for cell in comparisons.compare(folder, methods=["fedavg"], seeds=1).cells] == ["fedavg"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["3ddd1f5"])
-def test_runs_of_fedrep_whose_shared_layers_never_trained_are_refused(compared):
-    with pytest.raises(ValueError, match="the shared layers would never train"):
-        comparisons.compare(compared[0] / "personal", accept_changes=True)
-
-
-RESUMED = [one for one in FOLDERS if one[0] != "dp_fedavg" and one != ("personal", "3ddd1f5")]
-
-
-@pytest.mark.parametrize(("name", "release"), cases(*QUICK, further=[one for one in RESUMED if one not in QUICK]))
-def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, release, compared):
+@pytest.mark.parametrize("release", [LAST])
+@pytest.mark.parametrize("name", cases(*QUICK, further=[name for name in RESUMED if name not in QUICK]))
+def test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs(name, compared):
     folder, ends = compared
     before = finished_rows(folder / name)
-    same_results(resumed(folder / name, release), ends[name.removesuffix("_killed")][0])
+    same_results(comparisons.compare(folder / name), ends[name.removesuffix("_killed")][0])
     assert before <= finished_rows(folder / name)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "release"), RESUMED)
-def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, release, compared):
+@pytest.mark.parametrize("release", [LAST])
+@pytest.mark.parametrize("name", RESUMED)
+def test_a_comparison_of_the_released_kit_takes_one_more_seed(name, compared):
     folder, ends = compared
     before, (end, longer) = finished_rows(folder / name), ends[name.removesuffix("_killed")]
-    same_results(resumed(folder / name, release, more_seeds=1), longer)
+    same_results(comparisons.compare(folder / name, more_seeds=1), longer)
     same_pick = all(longer[label]["tuned"] == cell["tuned"] for label, cell in end.items())  # else a grid's rows change
     assert before <= finished_rows(folder / name) or not same_pick
 
 
-EXTENDED = "two_seeds objects rows attack python secure_grid strategy untrained last_stage named_server".split()
+EXTENDED = "two_seeds objects rows attack python secure_grid strategy untrained".split()
 
 
-@pytest.mark.parametrize("release", ["522a9e8"])
+@pytest.mark.parametrize("release", [LAST])
 @pytest.mark.parametrize("name", cases("links", further=EXTENDED))
 def test_further_rounds_leave_the_stored_rows_and_their_curves_as_they_were(name, compared):
     folder, ends = compared
@@ -300,15 +277,7 @@ def test_further_rounds_leave_the_stored_rows_and_their_curves_as_they_were(name
             np.testing.assert_array_equal(np.array(longer[label]["curves"][column])[:, :3], curve, err_msg=column)
 
 
-def test_further_rounds_of_a_strategy_add_todays_count_of_bytes_to_the_stored_one(tmp_path):
-    shutil.unpack_archive(RELEASED / "costs_522a9e8.zip", tmp_path)
-    ends = json.loads((tmp_path / "ends.json").read_text())
-    curves, (shown,) = costs.compare(tmp_path, rounds=3), ends["bytes_sent"]
-    assert curves["step_bytes"].tolist() != ends["step_bytes"]
-    assert curves["bytes_sent"].tolist() == [[*shown, shown[-1] + 2 * curves["step_bytes"].item()]]
-
-
-@pytest.mark.parametrize("release", RELEASES[6:])
+@pytest.mark.parametrize("release", [LAST])
 def test_a_released_secure_sum_accepts_another_rate_but_no_other_size_of_the_model(compared):
     folder = compared[0] / "secure_grid_killed"
     before = {path: path.read_bytes() for path in folder.rglob("config.json")}
@@ -319,7 +288,7 @@ def test_a_released_secure_sum_accepts_another_rate_but_no_other_size_of_the_mod
         comparisons.compare(folder, learning_rate=0.02)
 
 
-@pytest.mark.parametrize("release", RELEASES[6:])
+@pytest.mark.parametrize("release", [LAST])
 def test_a_released_run_goes_on_with_its_secret_key(compared):
     folder, ends = compared
     with pytest.warns(messages.DoubtfulTraining, match="hardly any signal"):
@@ -360,6 +329,7 @@ def test_a_paper_of_the_released_kit_opens(paper_ends):
     same_losses("out/main", paper_ends["main"])
 
 
+@pytest.mark.parametrize("paper_ends", [LAST], indirect=True)
 def test_a_paper_of_the_released_kit_resumes_without_training_finished_runs(paper_ends):
     before = finished_rows(Path("out"))
     paper.command("--config paper.yaml --out out --resume")
@@ -375,24 +345,6 @@ def test_a_paper_of_the_released_kit_repeats_itself_with_its_kept_code(paper_end
     same_losses("again/main", paper_ends["main"])
 
 
-@pytest.mark.parametrize("release", ["a63d3aa"])
-def test_a_released_comparison_refuses_other_values_and_doubts_other_objects(compared):
-    with pytest.raises(ValueError, match="decay was 0.9, is 0.8"):
-        comparisons.compare(compared[0] / "rows", decay=0.8)
-    with pytest.raises(ValueError, match="perhaps its uplink"):
-        comparisons.compare(compared[0] / "objects", uplink=compress.top_k(0.1))
-
-
-@pytest.mark.parametrize(
-    ("name", "checksums"), [("roberta", ["3dc55e3e", "e269a290"]), ("vit", ["d58ccffe", "6dd91cc8"])]
-)
-def test_a_pretrained_model_and_its_lora_have_the_checksums_that_released_folders_hold(name, checksums):
-    model, params = tiny_models.load(name)
-    model = dataclasses.replace(model, name=name)
-    work = local.sgd(models.cross_entropy(models.lora(model, params)), optax.sgd(0.1), batch_size=2)
-    assert [_checksums.described(value).split()[1] for value in (work, model)] == checksums
-
-
 @pytest.mark.slow
 def test_a_folder_holds_the_checksum_of_a_schedule_that_was_never_called(tmp_path):
     model = models.mlp(4, 3)
@@ -402,59 +354,10 @@ def test_a_folder_holds_the_checksum_of_a_schedule_that_was_never_called(tmp_pat
     assert before in (tmp_path / "fedprox" / "config.json").read_text()
 
 
-def test_wrappers_for_meshes_keep_the_checksums_that_released_folders_hold():
-    values = {
-        "GradientTransformationExtraArgs 8370d253": compress.error_feedback(compress.top_k(0.1, block=(2, 2))),
-        "GradientTransformationExtraArgs baa18312": compress.ef21(compress.sign()),
-        "all_reduce eafa1314": collectives.compressed.ring(compress.sign()),
-        "map_fn 34485e4b": clients.sharded(mesh.make(1), clients.lanes(1)),
-        "map_fn 1c140c6b": clients.vectorised(),
-    }
-    assert list(map(_checksums.described, values.values())) == list(values)
-
-
 def test_a_users_wrapper_has_a_checksum_of_its_own():
     update = compress.sign().update
     scaled = [functools.wraps(update)(lambda x, state, by=by: update(by * x, state)) for by in (1, 2)]
     assert len({*map(_described.described, scaled)}) == 2
-
-
-@pytest.mark.parametrize(
-    ("method", "begun_in", "pinned"),
-    [("fedit", 1, {"whole_model": True}), ("fedit", 2, {}), ("heterofl", 2, {"rescale": False}), ("heterofl", 3, {})],
-)
-def test_a_further_seed_runs_the_method_with_which_its_folder_began(method, begun_in, pinned):
-    (cell,) = cells_of([method])
-    assert _released.as_begun(cell, Description({}, None, begun_in=begun_in), []).values == cell.values | pinned
-
-
-def test_a_table_that_is_read_otherwise_now_is_refused_with_the_option_that_resumes_it(tmp_path):
-    (tmp_path / "rules.json").write_text(json.dumps({"columns": {"plan": ["$10", "$5"]}}))
-    table = data.read_table([{"plan": plan, "y": "uv"[i % 2]} for i, plan in enumerate(["$5", "$10"] * 9)], label="y")
-    with pytest.raises(ValueError, match=r"as numbers. To resume them, .*words=\['plan'\]\)\.$"):
-        run.compare(["fedavg"], "mlp:3", table, out=tmp_path, resume=True)
-
-
-@pytest.mark.parametrize("release", ["a63d3aa"])
-def test_other_data_in_a_folder_of_an_earlier_reader_name_its_option(compared):
-    with pytest.raises(ValueError, match="train.x was .*name their columns in `words`") as refusal:
-        comparisons.compare(compared[0] / "one_seed", train=comparisons.TRAIN | {"x": 2 * comparisons.TRAIN["x"]})
-    assert "remove" not in str(refusal.value).lower()
-
-
-@pytest.mark.parametrize("release", ["60c406b"])
-def test_a_folder_learns_what_a_users_method_reads_when_it_is_resumed(compared, monkeypatch):
-    comparisons.compare(compared[0] / "subroutine", accept_changes=True)
-    monkeypatch.setattr(comparisons, "DAMPING", 0.5)
-    with pytest.raises(ValueError, match="DAMPING was 0.25, is 0.5"):
-        comparisons.compare(compared[0] / "subroutine")
-
-
-@pytest.mark.parametrize("release", ["60c406b"])
-def test_retraining_that_was_standardised_with_the_forgotten_client_is_in_doubt(compared):
-    comparisons.compare(compared[0] / "forget", methods=["fedavg"], accept_changes=True)
-    with pytest.raises(ValueError, match="retrain .*leave out the clients to forget.*--accept-changes"):
-        comparisons.compare(compared[0] / "forget")
 
 
 @pytest.mark.parametrize(("name", "how"), [("graph", "by graphs.standardised"), ("problem", "mean and deviation")])
@@ -472,60 +375,12 @@ def test_a_model_that_scales_its_inputs_is_refused_to_a_caller_who_scales_them_t
         scaled.predictions(tmp_path / "problem", scaled_inputs=True)
 
 
-def test_amounts_that_a_folder_read_as_categories_stay_so(tmp_path):
-    (tmp_path / "rules.json").write_text(json.dumps({"columns": {"a": 0.5, "dose": ["10%", "5%"], "town": ["Rome"]}}))
-    assert _released.with_former_reading({"train": "doses.csv"}, tmp_path)["words"] == ["dose"]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["3ddd1f5"])
+@pytest.mark.parametrize("release", [LAST])
 def test_a_users_arguments_may_have_the_names_of_later_options(compared):
     def mine(work, rescale, whole_model, strict):
         assert (rescale, whole_model, strict) == (2, 3, None)
         return comparisons.halved(work)
 
     given = {"methods": ["fedavg", mine], "rescale": 2, "whole_model": 3, "strict": None}
-    assert comparisons.compare(compared[0] / "one_seed", **given).finished
-
-
-@pytest.mark.slow
-def test_wrapped_methods_of_0_7_go_on_as_they_began_until_they_are_trained_anew(tmp_path):
-    shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
-    later, out = json.loads((tmp_path / "later.json").read_text()), tmp_path / "stored"
-    with pytest.raises(ValueError, match="tests a wrapped method as that method"):
-        wrappers.results(wrappers.INHERITING, out, 3, resume=True)
-    wrappers.results(wrappers.INHERITING, out, 3, resume=True, accept_changes=True)
-    resumed = wrappers.results(wrappers.INHERITING | wrappers.UNCHANGED, out, 3, resume=True)
-    for label, numbers in later.items():
-        np.testing.assert_allclose(resumed[label], numbers, rtol=1e-5)
-
-    methods = wrappers.INHERITING | {"by name": "ditto"}
-    wrappers.results(methods, out, 3, resume=True, retrain_changed=True)
-    anew = wrappers.results(methods, out, 4, resume=True)  # which has no warning
-    assert anew["by function"] == anew["by round"] == anew["by name"]
-
-
-@pytest.mark.slow
-def test_a_wrapped_method_of_0_7_goes_on_with_a_value_that_its_baseline_refuses(tmp_path):
-    shutil.unpack_archive(RELEASED / "wrappers_522a9e8.zip", tmp_path)
-    further, out = json.loads((tmp_path / "further.json").read_text()), tmp_path / "refused"
-    for methods, options in (wrappers.REFUSED, {"retrain_changed": True}), ({"new": wrappers.pooled}, {}):
-        with pytest.raises(ValueError, match="cohort=.*not used by any method"):
-            wrappers.results(methods, out, 3, resume=True, **options)
-    resumed = wrappers.results(wrappers.REFUSED, out, 3, resume=True, accept_changes=True)
-    np.testing.assert_allclose(resumed["pooled"], further["pooled"], rtol=1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", tables.COMPARISONS)
-def test_a_table_of_0_7_resumes_with_the_encoding_that_it_began_with(name, tmp_path, monkeypatch):
-    shutil.unpack_archive(RELEASED / "tables_522a9e8.zip", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    if name == "other_columns":  # whose start has another encoding
-        with pytest.raises(ValueError, match="keep the encoding that they began with, so train them anew"):
-            tables.losses(name, 2, name, resume=True)
-        return
-    with warnings.catch_warnings(action="ignore"):
-        tables.losses(name, 2, name, resume=True)  # which writes the files about its data anew
-        resumed = tables.losses(name, 3, name, resume=True)
-    np.testing.assert_allclose(resumed, json.loads(Path("ends.json").read_text())[name], rtol=1e-5)
+    assert comparisons.compare(compared[0] / "two_seeds", **given).finished

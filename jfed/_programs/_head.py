@@ -57,7 +57,7 @@ def found_head(model: Any) -> Callable[[str], bool]:
     return _marks.of(model.apply).found_head
 
 
-def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None) -> Callable[[str], bool]:
+def head_of(model: Any, x: Tree, *, params: Tree = None) -> Callable[[str], bool]:
     """Returns whether a path belongs to the head of a model, which is the declared one if there is one.
 
     Otherwise the head is the last kernel that acts on activations, with all parameters that act after it.
@@ -65,7 +65,6 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
     Args:
       model: a `Model` or a `Part`.
       x: a batch of inputs, or their shapes.
-      keep: the kinds of `bodies` that count as one layer; unknown operations then do too.
       params: the model's parameters or their shapes; by default those of its `init`.
 
     Raises:
@@ -76,8 +75,8 @@ def head_of(model: Any, x: Tree, *, keep: bodies.Kinds = (), params: Tree = None
     params = jax.eval_shape(model.init, jax.random.key(0)) if params is None else params
     program = jax.make_jaxpr(lambda params, x: model.apply(params, x))(params, x)
     given = _given(params, x)
-    output = _joined(passes.propagate(program, given, _Layers(keep)))
-    if output.hidden_by is not None and not keep:
+    output = _joined(passes.propagate(program, given, _Layers()))
+    if output.hidden_by is not None:
         raise ValueError(
             f"jfed cannot find this model's head, because the last layer is inside {output.hidden_by}. To fix this, "
             f"{_FIX}."
@@ -147,8 +146,7 @@ def _given(params: Tree, x: Tree) -> list[_Sources]:
 class _Layers(passes.Analysis[_Sources]):
     """A layer is any operation in which a kernel meets activations. An unknown one may hold several."""
 
-    def __init__(self, keep: bodies.Kinds):
-        self.keep = (bodies.PlainForm, *keep)
+    keep = (bodies.PlainForm,)
 
     def constant(self, array: Any) -> _Sources:
         return _Sources()

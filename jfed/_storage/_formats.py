@@ -11,8 +11,8 @@ from typing import Any
 from jfed._storage import _files
 
 RUN = 1  # config.json
-DEFAULTS = 2  # "defaults" in config.json: those for privacy with which the run began; see `privacy/_former`
-PARTITIONS = 2  # "partitions" in config.json: how the run's `partition.classes` draws; see `_released/_partitions`
+DEFAULTS = 2  # "defaults" in config.json: those for privacy with which the run began
+PARTITIONS = 2  # "partitions" in config.json: how the run's `partition.classes` draws; see `migrate`
 COMPARISON = 4  # cells.json, and "cell" in the config.json of each cell
 EXPERIMENTS = 1  # experiments.json
 CODE = 1  # jfed_code.json, beside a copy of the user's files

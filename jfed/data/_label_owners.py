@@ -4,50 +4,16 @@ Notation: N clients, K labels, k labels for each client; `count`, [K], holds the
 holds the labels of each client, and -1 in a place that stays empty.
 """
 
-import collections
-import contextvars
-import copy
-import functools
-from collections.abc import Callable
-from typing import NamedTuple
-
 import numpy as np
-
-ON_FORMER_DRAW: contextvars.ContextVar[Callable[[], None] | None] = contextvars.ContextVar("former", default=None)
-"""While this holds a function, `classes` calls it and draws by `as_in_0_7`, so that stored runs keep their clients."""
 
 _EMPTY = -1
 
 
-class Draw(NamedTuple):
-    """A result of `classes`, by which a run of version 0.7 finds its clients if its script has drawn them already."""
-
-    label: np.ndarray  # [E], the rank of each row's label
-    owner: np.ndarray  # [E]
-    former: Callable[[], np.ndarray] | None  # draws the owners as 0.7 did; None if `owner` is that draw
-
-
-LAST_DRAWS: collections.deque[Draw] = collections.deque(maxlen=16)
-
-
-def drawn(rng: np.random.Generator, label: np.ndarray, num_clients: int, k: int, *, is_former: bool) -> np.ndarray:
-    """Returns the owner of each row, and adds the draw to `LAST_DRAWS`; `label`, [E], counts from 0 without a gap."""
-    label = label.astype(np.min_scalar_type(label.max()))
-    former = functools.partial(_owner_of_rows, rng, label, num_clients, k, is_former=True)
-    owner = _owner_of_rows(rng, label, num_clients, k, is_former=is_former)
-    LAST_DRAWS.append(Draw(label, owner, None if is_former else former))
-    return owner
-
-
-def _owner_of_rows(
-    rng: np.random.Generator, label: np.ndarray, num_clients: int, k: int, *, is_former: bool
-) -> np.ndarray:
-    rng, count = copy.deepcopy(rng), np.bincount(label)  # each call gives the same draw
-    if is_former:
-        shuffled, owners = as_in_0_7(rng, count, num_clients, k)
-    else:
-        shuffled = rng.permutation(label.size)
-        owners = as_in_niid_bench(rng, count, num_clients, k)
+def drawn(rng: np.random.Generator, label: np.ndarray, num_clients: int, k: int) -> np.ndarray:
+    """Returns the owner of each row; `label`, [E], counts from 0 without a gap."""
+    label = label.astype(np.min_scalar_type(label.max()))  # which sorts faster
+    count, shuffled = np.bincount(label), rng.permutation(label.size)
+    owners = as_in_niid_bench(rng, count, num_clients, k)
     owner = np.empty(label.size, np.int32)
     by_label = np.split(shuffled[np.argsort(label[shuffled], kind="stable")], np.cumsum(count)[:-1])
     for rows, clients in zip(by_label, owners, strict=True):
@@ -120,26 +86,3 @@ def _fill(rng: np.random.Generator, table: np.ndarray, client: int, place: int, 
     given = rng.choice(np.flatnonzero(np.isin(table[other], table[client], invert=True)))
     table[client, place], table[other, given] = table[other, given], label
     return label
-
-
-def as_in_0_7(rng: np.random.Generator, count: np.ndarray, num_clients: int, k: int) -> tuple[np.ndarray, list]:
-    """Returns the order of the rows [E] and the owners of each label as version 0.7 drew them, so this is frozen.
-
-    Labels in random order take clients from a queue, which holds one random order of all clients after another. So no
-    client has two labels that have drawn from the same order.
-    """
-    most = np.minimum(count, num_clients)
-    owners = np.minimum(most, max(num_clients // count.size, 1))
-    pairs = min(num_clients * k, int(most.sum()))
-    owners += rng.multivariate_hypergeometric(most - owners, pairs - int(owners.sum()), method="marginals")
-    shuffled = rng.permutation(int(count.sum()))
-    chosen: list[np.ndarray] = [np.empty(0, int)] * owners.size
-    queue = rng.permutation(num_clients)
-    for j in rng.permutation(owners.size):
-        taken, queue = np.split(queue, [owners[j]])
-        if (short := owners[j] - taken.size) > 0:
-            queue = rng.permutation(num_clients)
-            new = np.flatnonzero(np.isin(queue, taken, invert=True))[:short]
-            taken, queue = np.concatenate([taken, queue[new]]), np.delete(queue, new)
-        chosen[j] = rng.permutation(taken)
-    return shuffled, chosen

@@ -92,9 +92,7 @@ def similarity(key: jax.Array, labels: Any, *, num_clients: int, similarity: flo
     return owner
 
 
-def classes(
-    key: jax.Array, labels: Any, *, num_clients: int, classes_per_client: int, as_in_0_7: bool = False
-) -> np.ndarray:
+def classes(key: jax.Array, labels: Any, *, num_clients: int, classes_per_client: int) -> np.ndarray:
     """Gives each client a fixed number of random labels, and divides the rows of a label equally among its owners.
 
     This is the partition `#C = k` of NIID-Bench (Li et al. 2022, section 4.1). As in its code, client i has the label
@@ -112,8 +110,6 @@ def classes(
       labels: [E] integers.
       num_clients: N.
       classes_per_client: k; NIID-Bench takes 1, 2 and 3.
-      as_in_0_7: draws the partition of jfed 0.7 and earlier, to continue runs that began with it. Its labels fall into
-        about k groups, and a client seldom has two of one group.
 
     Returns:
       The owner of each row, [E] int32.
@@ -139,11 +135,7 @@ def classes(
             "num_clients or classes_per_client."
         )
     rng = numpy_generator("classes", key)
-    on_former_draw = _label_owners.ON_FORMER_DRAW.get()
-    if on_former_draw and not as_in_0_7:
-        on_former_draw()
-    is_former = as_in_0_7 or on_former_draw is not None
-    return _label_owners.drawn(rng, label, num_clients, classes_per_client, is_former=is_former)
+    return _label_owners.drawn(rng, label, num_clients, classes_per_client)
 
 
 def dirichlet(key: jax.Array, labels: Any, *, num_clients: int, alpha: float, min_size: int = 1) -> np.ndarray:

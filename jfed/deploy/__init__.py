@@ -5,7 +5,7 @@ population     the nodes' numbers of examples, for samplers
 Node           a client with its own rows, memory, secrets and terms
 here           nodes in the same process, to try a deployment
 listen         a server to which nodes connect over TCP, with TLS
-run_node       connects a node to it; `serve` in earlier programs
+run_node       connects a node to it
 flower         nodes of Flower, a framework for deployments; needs `pip install "jfed[flower]"`
 
 `over` sends each client's inputs to its node. `ClientWork.send` makes the message at the node, and `ClientWork.receive`

@@ -18,7 +18,7 @@ from jfed import _marks, _origins
 from jfed._training._declaration import Call, Made
 from jfed._user_code._variables import closure_of, package_of
 from jfed.core import ClientWork
-from jfed.privacy import _former, mechanisms
+from jfed.privacy import mechanisms
 
 OF_CLIENTS = WORK, UPLINK, SUM = "local training", "uplink", "summation"
 METHOD, MODEL = "method", "model or loss"
@@ -62,8 +62,7 @@ class Declared(NamedTuple):
         """The noise multiplier of DP-SGD for a client of this size; NaN if it is not known."""
         if not callable(self.noise):
             return math.nan if self.noise is None else self.noise
-        with _former.applies(False):  # a node does not know how old a run is
-            return self.noise(size)
+        return self.noise(size)
 
     def noises(self, size: int) -> dict[str, float]:
         """The noise multiplier of each group that is known to have one, for a client of this size."""

@@ -27,7 +27,6 @@ from jfed.algorithms._builder._down import delivered
 from jfed.core import Algorithm, ClientWork, Cohort, Drawn, Shared, Summation, Tree
 from jfed.deploy import _declared
 from jfed.models.parts import frozen_paths
-from jfed.privacy import _former
 from jfed.tree import described
 
 Make = Callable[..., Algorithm]
@@ -246,8 +245,8 @@ def _first_step(work: ClientWork, shared: Shared, client: Cohort) -> tuple[Close
     strong = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), given)
     inputs = strong[0]._replace(examples=rows), strong[1]
     of_rows = set(map(id, jax.tree.leaves(rows)))
-    # On an accelerator, DP-SGD has other operations for the same result. A node does not know how old a run is.
-    with jax.default_device(_machine.cpu()), _former.applies(False), _fixed.none():
+    # On an accelerator, DP-SGD has other operations for the same result.
+    with jax.default_device(_machine.cpu()), _fixed.none():
         program = jax.make_jaxpr(one_step)(*inputs)
     return program, [id(x) in of_rows for x in jax.tree.leaves(inputs)]
 

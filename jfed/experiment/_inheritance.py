@@ -56,13 +56,6 @@ def with_declaration(function: Callable, declared: declare.Method) -> Callable:
     return _marks.add(heir, method=declared, computes_as=_marks.behind_declaration(function))
 
 
-def as_written(algorithm: Algorithm) -> Algorithm:
-    """A method whose wrapped round declares nothing, as up to version 0.7."""
-    if _declaration.of(algorithm).round_by != "wrapper" or _marks.of(algorithm.round).declaration is not None:
-        return algorithm
-    return _declaration.changed(Algorithm(*algorithm), round_by="wrapper")
-
-
 def _inner(function: Callable, calls: Sequence[Call]) -> list[Call]:
     """The calls within a function, up to the first of one of jfed's methods, whose declaration is complete."""
     own, inner = declare.of(_marks.behind_declaration(function)), list[Call]()

@@ -31,7 +31,6 @@ from jfed.experiment._wrappers import chain
 from jfed.experiment.options import names
 from jfed.experiment.plan import _compressors, _protocol
 from jfed.models.pytorch import origin_of
-from jfed.privacy import _former
 from jfed.report._orders import order_of
 
 Lists = Mapping[str, list[Any]]
@@ -91,12 +90,9 @@ class Cell:
     private: Private | None = None
     probes: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # `audit`, `invert` and `secret`, if on
     protections: frozenset[str] = frozenset()  # the names of all such options that it has, also of those that are off
-    has_former_defaults: bool = False  # for privacy and untrained clients, since version 0.6 began its runs
     patience: int | None = None  # evaluations without progress on validation data, after which a run ends
     equal_weights: bool | None = None  # None leaves it to the protocol
     has_given_cohorts: bool = False  # whether its sampler is that of the option `cohorts`
-    as_written: Callable[[], "Cell"] | None = None  # plans it without what it inherits, if that changes its results
-    inherits: bool = True  # False if its runs began before version 0.8, where that changes their results
     run: seen.Run = seen.Run()  # for which it makes its parts, if they hold examples  # noqa: RUF009
 
     def __post_init__(self) -> None:
@@ -261,18 +257,17 @@ class Cell:
 
     def _declared_for(self, bare: Algorithm) -> declare.Method:
         """Its declaration, whose functions have the arguments with which its method has made this algorithm."""
-        return _inheritance.bound(self.declared, self.method, bare) if self.inherits else self.declared
+        return _inheritance.bound(self.declared, self.method, bare)
 
     def mechanism(self, values: Values | None = None) -> privacy.Mechanism:
         """The parts that are calibrated for its privacy budget, which it must have; by default for its own values."""
         assert self.private is not None
         values = self._arguments(frozenset()) if values is None else values
-        with _former.applies(self.has_former_defaults):
-            return self.private.calibrated(self.system, values, self._server()).mechanism
+        return self.private.calibrated(self.system, values, self._server()).mechanism
 
     def _server(self) -> optax.GradientTransformation | None:
         """The server optimizer of its method, if the default clipping norm of its budget needs one."""
-        if self.private is None or self.private.budget.clip is not None or self.has_former_defaults:
+        if self.private is None or self.private.budget.clip is not None:
             return None
         return _declaration.of(dataclasses.replace(self, private=None).made().algorithm).parts.server
 
@@ -309,14 +304,14 @@ class Cell:
                 f"compare(methods): the function of a method returned a {type(algorithm).__name__}, not an Algorithm. "
                 "Make it return an Algorithm, such as algorithms.federated(work, ...)."
             )
-        return algorithm if self.inherits else _inheritance.as_written(algorithm)
+        return algorithm
 
     def _notes_training(self, declaration: _declaration.Declaration, algorithm: Algorithm) -> bool:
-        """Whether clients that may never train get the global model; the stored runs of version 0.6 go without."""
+        """Whether clients that may never train get the global model."""
         is_partial = self.values.get("cohort") not in (None, self.workload.clients.number) or "sampler" in self.given
         is_tested = self.declared.global_model and self.declared.tested != "global" and self.evaluate is None
         is_own = declaration.starts_personal and declaration.has_server and algorithm.personal is not None
-        return is_own and is_tested and (is_partial or self.system.fleet is not None) and not self.has_former_defaults
+        return is_own and is_tested and (is_partial or self.system.fleet is not None)
 
     def _order(self, metric: str) -> Callable:
         return order_of("compare", metric, self.orders.get(metric))

@@ -22,13 +22,23 @@ from jfed._programs import _executables
 from jfed._storage import _files
 from jfed._training import _choices
 from jfed.core import Tree
-from jfed.experiment import _by_name, _released, _words, kept, protocols
+from jfed.experiment import _by_name, _words, kept, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.choice import Workloads
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment._workloads.text import reading as corpora
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _code, _config, _folder, _identity, _repeat, _repetition, _stamped, _target
+from jfed.experiment.folder import (
+    _code,
+    _config,
+    _folder,
+    _identity,
+    _repeat,
+    _repetition,
+    _set_aside,
+    _stamped,
+    _target,
+)
 from jfed.experiment.options import names, table
 from jfed.experiment.plan import _accumulation, _goal, _local_only, _planning, _routing
 from jfed.experiment.plan._design import Design
@@ -213,14 +223,13 @@ def compare(
         job = _jobs.of_options(options.get("job"), options.get("seed"))
         target = _target.target(options, job, retrains=_is_on(options, "retrain_changed"))
         options = _with_patience(design, options)
+        is_dry = _dry_run.is_asked(options.get("dry_run"))
         if target.resumes and target.folder is not None:
-            with messages.collected(doubts.append):
-                options = _released.with_former_reading(options, target.folder)
+            _set_aside.check_rules(target.folder, retrains=_is_on(options, "retrain_changed"))
         followed = protocols.named(options["protocol"]) if "protocol" in options else None
         validates = _goal.kind_of_result(options.get("result"), last, followed) == "validation"
-        is_dry = _dry_run.is_asked(options.get("dry_run"))
         resumed = target.folder if target.resumes and not _is_on(options, "retrain_changed") else None
-        with _released.partitions_of_comparison(target), _serving(design, options, target) as sites:
+        with _serving(design, options, target) as sites:
             workloads = _planning.workloads_of(
                 design, options, resumed, validates=validates, is_dry=is_dry, sites=sites
             )
@@ -239,15 +248,7 @@ def _compared(
     """Plans, checks, opens, trains and gathers; `options` are those of the call and of its reader."""
     (folder, resumes, job), out = target[:3], options["out"]
     with messages.collected() as of_cells, _stopwatch.doing("reading"):
-        try:
-            design, cells = _planning.planned(design, options, workloads)
-        except ValueError:
-            if folder is None or not resumes or _is_on(options, "retrain_changed"):
-                raise
-            as_stored = _released.planned_as_stored(design, options, workloads, folder)
-            if as_stored is None:
-                raise
-            design, cells = as_stored
+        design, cells = _planning.planned(design, options, workloads)
         goal, orders = _goal.of(cells, options, workloads.protocol)
     _verdict.check_planned(of_cells, may_diverge=_is_on(options, "may_diverge"))
     cells = [dataclasses.replace(cell, orders=orders) for cell in cells]
@@ -266,7 +267,10 @@ def _compared(
     chosen = _jobs.chosen(job, cells, seeds)
     with _processes.apart():
         _check_storage(folder, job, goal)
-        tasks = _tasks.tasks(folder if resumes else None, cells, chosen, goal, shared)
+        is_former = resumes and folder is not None and _set_aside.has_former_runs(folder)
+        tasks = _tasks.tasks(folder if resumes and not is_former else None, cells, chosen, goal, shared)
+        if folder is not None and is_former:
+            _set_aside.move_all(folder)
         if folder is not None and _is_on(options, "retrain_changed"):
             changed = _registering.set_aside(folder, tasks, goal)
             tasks |= _tasks.tasks(folder, cells, {place: chosen[place] for place in changed}, goal, shared)

@@ -12,8 +12,9 @@ import contextlib
 import functools
 import json
 import os
+import re
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,13 +27,13 @@ from jfed._jax.equality.arrays import fetched
 from jfed._programs import _executables
 from jfed._storage import _files, _snapshots
 from jfed.core import Population, Tree
-from jfed.experiment import _released
 from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment._workloads import choice
 from jfed.experiment._workloads.blueprints import Blueprint
 from jfed.experiment._workloads.data import encoding
 from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
+from jfed.experiment.folder._identity import Description
 from jfed.experiment.training import _stopping
 from jfed.report._cells import Plan, final_summary, key_of, seed_folder
 from jfed.report._folder import _plain
@@ -317,7 +318,7 @@ def load_model(
             f"load_model({folder}): {cell} does not say how its model is built. Resume the comparison once."
         )
     facts = plans[method, setting].facts
-    blueprint = read_blueprint(path.parent) or _released.blueprint(stored, facts, scaled_inputs=scaled_inputs)
+    blueprint = read_blueprint(path.parent) or _stored_blueprint(stored, facts, scaled_inputs=scaled_inputs)
     if scaled_inputs and (blueprint.inputs or blueprint.features):
         raise ValueError(
             "load_model(scaled_inputs=True): this folder records the scaling, and its model applies that itself. Leave "
@@ -350,3 +351,29 @@ def _loaded(folder: Path, blueprint: Blueprint, model: Any, client: int | None, 
     if tree.by_path(like).keys() != leaves.keys():  # the method's model has other parts, such as LoRA matrices
         return built, jax.tree.map(jnp.asarray, tree.nested(leaves))
     return built, jax.tree.map_with_path(lambda path, x: jnp.asarray(leaves[tree.name_of(path)], x.dtype), like)
+
+
+def _stored_blueprint(stored: Description, facts: Mapping[str, str], *, scaled_inputs: bool) -> Blueprint:
+    """The blueprint of a cell's kept models; formats up to 3 lack the parts that only such a model needs.
+
+    Args:
+      stored: what the cell's folder holds.
+      facts: those of its caption.
+      scaled_inputs: whether the caller scales the features, whose moments such a folder lacks.
+
+    Returns:
+      The blueprint.
+    """
+    assert stored.blueprint is not None
+    if stored.format > 3:
+        return stored.blueprint
+    steps = re.findall("standardised|normalised", facts.get("graph", "") + facts.get("problem", ""))
+    if steps and not scaled_inputs:
+        how = "with the mean and deviation of all training examples"
+        if "graph" in facts:
+            how = f"by {' and then '.join(f'graphs.{step}' for step in steps)} of the graph that was trained on"
+        raise ValueError(
+            f"load_model: this model takes {' and '.join(steps)} features, and its folder, which is from an earlier "
+            f"jfed, does not record their scaling. Give scaled_inputs=True, and scale the features yourself {how}."
+        )
+    return stored.blueprint._replace(dimension=stored.config["dimension"] if "problem" in facts else None)

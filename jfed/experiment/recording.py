@@ -12,12 +12,11 @@ import numpy as np
 
 from jfed import _sizes, _validate, checkpoint, ledger, mesh, messages, plot, report
 from jfed._distributed import _processes
-from jfed._storage import _files
+from jfed._storage import _files, migrate
 from jfed._training import _chacha20, _choices
 from jfed.core import Algorithm, Population, Sampler, Traffic, Tree
 from jfed.data import Source
 from jfed.data._checks import owned_rows
-from jfed.experiment._released import as_first_drawn
 from jfed.experiment.throughput import Throughput
 from jfed.experiment.training import _beginning
 from jfed.experiment.training._deployment import Deployment
@@ -27,10 +26,8 @@ from jfed.experiment.training._spending import Spending
 from jfed.experiment.training._step_log import StepLog
 from jfed.experiment.training._stepwise import Between, Place, Stepwise
 from jfed.metrics import NAMED
-from jfed.privacy import _former
 from jfed.report import _doubts
 from jfed.report._cells import OF_CLOCKS, SUMMED
-from jfed.report._folder import has_former_defaults
 from jfed.run._ahead import Ahead
 from jfed.run._together import Together
 from jfed.run.rounds import Moment, iterate
@@ -198,13 +195,10 @@ def record(
             "saved, but `donate` lets them delete that state. Leave out `donate`."
         )
     evaluate = evaluate or (lambda params: {})
-    with _doubts.kept(run.folder, writer=run.writer):
-        population = as_first_drawn(population, run.folder)
+    _processes.by_first("rules", lambda: migrate.refuse_former_rules(run.folder))
     older = jax.live_arrays()
     if run.writer:
         _doubts.keep(run.folder, messages.doubts_of((population, params)))
-    if _processes.by_first("defaults", lambda: has_former_defaults(run.folder)):
-        algorithm = _former.continued(algorithm)
     nodes = Deployment(run, algorithm)
     population = nodes.with_all_clients(population)
     spending = Spending(algorithm, sampler, population, params)

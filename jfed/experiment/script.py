@@ -22,11 +22,10 @@ import jax
 
 from jfed import _machine, _marks, _validate, clients, mesh, messages, report
 from jfed._distributed import _processes
-from jfed._storage import _cache, _files
+from jfed._storage import _cache, _files, migrate
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap
-from jfed.experiment import _joining, _parser, _released
-from jfed.experiment._released import _over_cells_folders, _over_seeds_folders
+from jfed.experiment import _joining, _parser
 from jfed.experiment.comparing import compare as _compare
 from jfed.experiment.folder import _config, _single_seed, _stored_options
 from jfed.experiment.training import _registering
@@ -100,7 +99,6 @@ def cli(
     options: type[Options],
     *,
     smoke: dict[str, Any],
-    former_defaults: Mapping[str, Any] | None = None,
     join: bool = False,
     participants: str | None = None,
 ) -> None:
@@ -128,8 +126,6 @@ def cli(
       main: runs the experiment, given its options.
       options: a frozen dataclass derived from `Options`.
       smoke: with `--smoke`, these settings replace those that the command line does not give.
-      former_defaults: the former value of each default, or setting in `smoke`, that you have changed. A run that was
-        started with it then resumes with the same command line.
       join: whether the tasks of `srun` or `mpirun` join into one program without that flag, if they have the same
         command line. All must then compute the same, and only the first writes and prints.
       participants: the option that counts the clients, workers, peers or devices, if it is not called `num_clients`.
@@ -141,11 +137,10 @@ def cli(
     arguments = _parser.unaliased([word for word in sys.argv[1:] if word not in flags], aliases)
     with_config = _parser.with_config(options, arguments, aliases)
     chosen = _parser.parsed(options, with_config, None, description=description)
-    typed, named = _parser.names_in(arguments), _parser.names_in(with_config)
+    typed = _parser.names_in(arguments)
     if chosen.smoke:
         untouched = [name for name in smoke.keys() - typed if getattr(chosen, name) == getattr(options, name)]
         chosen = dataclasses.replace(chosen, **{name: smoke[name] for name in untouched})
-    former = {name: x for name, x in (former_defaults or {}).items() if name not in named}
 
     @_joining.joined("--join-cluster" in flags, None if join else "the script does not ask to join them")
     def script() -> None:
@@ -157,13 +152,11 @@ def cli(
         if track := _tracked(chosen).get("track"):
             _trackers.package(track)  # before data are loaded
         _FOLDERS.clear()
-        given = _stored_options.with_former_defaults(chosen, former, smoke)
-        before = _COMMAND.set(_Command(given))
+        before = _COMMAND.set(_Command(chosen))
         try:
-            with contextlib.suppress(_over_cells_folders.Finished), messages.collected(_keep) as doubts:
-                _COMMAND.set(_Command(given, doubts, _parser.names_in(arguments), flags))
-                with _released.partitions_of_script(_files.stored(given.out) if given.resume and given.out else None):
-                    main(given)
+            with messages.collected(_keep) as doubts:
+                _COMMAND.set(_Command(chosen, doubts, _parser.names_in(arguments), flags))
+                main(chosen)
         finally:
             _COMMAND.reset(before)
         if _FOLDERS and (path := _main_plot(_FOLDERS[-1])):
@@ -303,9 +296,6 @@ def over_cells(
 def compare(name: str, options: Options, *arguments: Any, **values: Any) -> report.Comparison:
     """Calls `run.compare` with the folder and the seeds of an experiment's options, which are those of `over_seeds`.
 
-    A folder that the experiment has written with `over_cells` resumes too, with the seeds that it has. If that run has
-    finished, its summary is printed and the script ends here. Otherwise its cells are kept in `out/over_cells/`.
-
     Args:
       name: the name of the experiment, with which the name of its default folder starts.
       options: the experiment's options. A resumed run must agree in all of them except `out`, `resume`, `seeds` and
@@ -316,12 +306,9 @@ def compare(name: str, options: Options, *arguments: Any, **values: Any) -> repo
     Returns:
       The `report.Comparison`. Pass its `run` to `conclude` or `report.finish` at the end.
     """
-    left_out = ("out", "resume") if _over_cells_folders.holds(options.out) else ("out", "resume", "seeds")
-    with _opened(name, options, left_out) as (whole, _):
-        _over_cells_folders.migrate(whole, name, options, arguments, values)
+    with _opened(name, options, ("out", "resume", "seeds")) as (whole, _):
         values |= {_COMMON_FLAGS[flag]: True for flag in _COMMAND.get().flags & {"--accept-changes", "--may-diverge"}}
-        with _over_seeds_folders.kept(whole, name, options, values):
-            return _compare(*arguments, seeds=options.seeds, out=whole, **values)
+        return _compare(*arguments, seeds=options.seeds, out=whole, **values)
 
 
 def conclude(run: report.Run, title: str, shown: dict[str, str], summary: dict[str, Any]) -> None:
@@ -357,6 +344,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
     out = _files.stored(options.out or _processes.of_first(f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
     settings = {k: v for k, v in dataclasses.asdict(options).items() if k not in (*left_out, *_tracked(options))}
     if options.resume:
+        migrate.refuse_former_rules(out)
         settings = _stored_options.with_stored_fields(settings, options)
     settings |= options._checksums() if isinstance(options, Options) else {}  # any dataclass with its fields serves
     new = not out.exists()
@@ -367,7 +355,7 @@ def _opened(name: str, options: Options, left_out: tuple[str, ...]) -> Iterator[
         _doubts.keep(whole.folder, _COMMAND.get().doubts)
         _save_options(whole, options.out)
     try:
-        with _doubts.kept(whole.folder, writer=whole.writer), _released.partitions_of_script(whole.folder):
+        with _doubts.kept(whole.folder, writer=whole.writer):
             yield whole, settings
     except (ValueError, OSError):
         results = ("**/metrics.jsonl", "*/summary.json", "*/grid.json", "*/tuned.json")

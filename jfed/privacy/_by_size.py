@@ -15,7 +15,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed.privacy import _former
 from jfed.privacy.accounting import Releases
 
 CLASSES = 12
@@ -63,8 +62,6 @@ class Accounts:
 
     def noise_of(self, size: jax.Array) -> jax.Array:
         """That of one client, in a traced round."""
-        if _former.applies.value:
-            return jnp.asarray(self.noises[0])
         return jnp.asarray(self.noises)[jnp.sum(size > self._ends())]
 
     def releases(self, steps: np.ndarray, size: np.ndarray) -> np.ndarray:

@@ -14,7 +14,6 @@ only slowly, since a client with many local steps may be absent for some rounds.
 Notation: S slots of a cohort, C updates of a sum at most, A arrays, L = 2^(b - 1) - 1 for b bits, w weights.
 """
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -58,26 +57,12 @@ class Round(NamedTuple):
     bits: tuple[int, ...]  # of each array
 
 
-class Rule(NamedTuple):
-    """How a grid is shared and follows the updates.
-
-    Attributes:
-      shares: `(weights [S], C) -> Shares`.
-      report: `(largest magnitudes in ranges [A], numbers beyond them, own Shares, C) -> {name: uint32}`, to be summed.
-      next_ranges: `(ranges [A], the sum of reports, Round) -> [A]`.
-    """
-
-    shares: Callable[[jax.Array, int], Shares]
-    report: Callable[[jax.Array, jax.Array, Shares, int], dict]
-    next_ranges: Callable[[jax.Array, dict, Round], jax.Array]
-
-
 def levels_of(bits: int) -> int:
     """L."""
     return 2 ** (bits - 1) - 1
 
 
-def _shares(weights: jax.Array, most: int) -> Shares:
+def shares(weights: jax.Array, most: int) -> Shares:
     relative = tree.ratio(weights, jnp.max(weights))
     of_heaviest = jnp.sum(relative if most == len(weights) else jax.lax.top_k(relative, most)[0])
     nominal = np.array([[levels_of(bits) for bits in BITS]])
@@ -95,20 +80,17 @@ def _shares(weights: jax.Array, most: int) -> Shares:
     )
 
 
-def _report(peaks: jax.Array, beyond: jax.Array, own: Shares, most: int) -> dict:
+def report(peaks: jax.Array, beyond: jax.Array, own: Shares, most: int) -> dict:
     """An array of zeros says nothing about its range."""
     bins = jnp.sum(peaks[:, None] > _EDGES[None, :-1], 1)
     is_in_bin = (bins[:, None] == np.arange(len(_EDGES))[None]) & (peaks[:, None] > 0)
     return {"peaks": jnp.where(is_in_bin, own.votes, 0), "beyond": beyond}
 
 
-def _next_ranges(ranges: jax.Array, total: dict, this: Round) -> jax.Array:
+def next_ranges(ranges: jax.Array, total: dict, this: Round) -> jax.Array:
     magnitudes = total["peaks"].astype(float) * _EDGES[None]
     from_bin_on = jnp.cumsum(magnitudes[:, ::-1], 1)[:, ::-1]
     levels = np.array([levels_of(bits) + 1 for bits in this.bits])
     needed = jnp.max(jnp.where(from_bin_on > from_bin_on[:, :1] / levels[:, None], _EDGES[None], 0), 1)
     slack = jnp.where(this.number < _FIRST_ROUNDS, 1.0, np.maximum(levels / _FEWEST_LEVELS, 1))
     return jnp.where(needed > 0, ranges * jnp.clip(_DECAY, needed, slack * needed), ranges)
-
-
-BY_WEIGHT = Rule(_shares, _report, _next_ranges)

@@ -23,7 +23,7 @@ import numpy as np
 from jfed import _marks, _tangents, tree
 from jfed._training._summands import OnGrid, Parted, Protection, Static, in_shapes, is_on_grid, without_grid
 from jfed.core import Cohort, Shared, Summation, Tree
-from jfed.privacy import _former, _norms
+from jfed.privacy import _norms
 
 _FIRST_NORM = 0.5
 _FIRST_REACH = 6.0  # of the logarithms in the first round; later it is 1
@@ -82,7 +82,7 @@ def whole_messages(*, clip: float | _norms.ByNoise, noise: float, clients: float
             return norms
         j = main_part(message)
         unit = norms[j] / math.sqrt(shares_of(message)[j])
-        factor = _in_force(rule).factor(unit, int(sizes_of(message)[j]), shared.round, noise_of_votes(len(norms)))
+        factor = rule.factor(unit, int(sizes_of(message)[j]), shared.round, noise_of_votes(len(norms)))
         # The rule does not bound what further parts add up at the server, such as a control variate.
         return norms * (factor if len(norms) == 1 else jnp.minimum(factor, 1.0))
 
@@ -126,7 +126,7 @@ def whole_messages(*, clip: float | _norms.ByNoise, noise: float, clients: float
         after = norms
         if rule is not None:
             mean = jnp.clip(arrays.pop() * unit_of_votes(shared, len(norms)) / clients, -1, 1)
-            rate = _in_force(rule).rate(shared.round, noise_of_votes(len(norms)))
+            rate = rule.rate(shared.round, noise_of_votes(len(norms)))
             after = norms * jnp.exp(reach(shared) * rate * mean)
         message = structure.unflatten(arrays)
         is_count = [part in message.counts for part in message.parts]
@@ -144,10 +144,6 @@ def whole_messages(*, clip: float | _norms.ByNoise, noise: float, clients: float
 
     _marks.add(encode, protects=protection._replace(scale=scale))
     return Summation(init, prepare, encode, decode, normalise_by=float(clients), apart=1)
-
-
-def _in_force(rule: _norms.ByNoise) -> _norms.ByNoise | _former.Median:
-    return _former.Median() if _former.applies.value else rule
 
 
 def _check(message: Parted, protection: Protection) -> None:

@@ -25,7 +25,7 @@ from jfed._training import _keys
 from jfed._training._influence import with_noise
 from jfed._training._summands import OnGrid, Protection, Static, in_shapes, signed
 from jfed.core import Cohort, Shared, Summation, Tree
-from jfed.privacy import _former, _rotation, _unrounded
+from jfed.privacy import _rotation, _unrounded
 from jfed.privacy.users import clip_client, divisor
 
 _SIGMA = 4.0  # of one client's noise, at least: the sum of n draws is then as good as one discrete Gaussian
@@ -85,9 +85,6 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
     _validate.positive("discrete_gaussian", "clients", clients, "it is the expected number of clients in a round")
     _validate.flags("discrete_gaussian", packed=packed)
 
-    def is_packed() -> bool:
-        return packed and not _former.applies.value
-
     def scales(numbers: int) -> tuple[float, float, float]:
         """Sigma, the longest message in steps, and steps in `clip`."""
         sigma = max(_SIGMA, 2 * math.sqrt(numbers / fewest) * noise)  # rounding then adds 1/16 to a square, at most
@@ -118,13 +115,13 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
                 f"discrete_gaussian(fewest={fewest}): a round has at most {count} clients, so every sum would be "
                 f"discarded. Lower `fewest` to at most {count}, or sample more clients."
             )
-        return Static(min(count, clients_.drawn.at_most or count)) if is_packed() else jnp.zeros(count)
+        return Static(min(count, clients_.drawn.at_most or count)) if packed else jnp.zeros(count)
 
     def encode(message: Tree, shared: Shared, client: Cohort, row: Tree) -> Tree:
         message = _unrounded.refused("discrete_gaussian", message)
         clipped, _ = clip_client("discrete_gaussian", message, client, clip)
         leaves, structure = jax.tree.flatten(clipped)
-        if not is_packed():
+        if not packed:
             return jax.tree.unflatten(structure, noisy_codes(leaves, shared, client, math.inf))
         flat = jnp.concatenate([x.reshape(-1) for x in leaves])
         is_rotated, bits, largest = packing(flat.size, row.value)
@@ -151,7 +148,7 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
                 f"bits. {fix}."
             )
         enough = jnp.sum(clients_.weight > 0) >= fewest
-        in_steps = _unpacked(total, shared) if is_packed() else optax.tree.cast(total, jnp.int32)
+        in_steps = _unpacked(total, shared) if packed else optax.tree.cast(total, jnp.int32)
         floats = jax.tree.map(lambda x: jnp.where(enough, x, 0) * (clip / steps), in_steps)
         floats = with_noise(floats, "discrete", fewest, noise)
         return floats, state, {"noise": jnp.asarray(noise, float), "too_few": (~enough).astype(jnp.int32)}

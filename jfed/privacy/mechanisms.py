@@ -25,7 +25,7 @@ from jfed._training._influence import OwnNoise, label_of_noise
 from jfed._training._summands import Protection, protection_of
 from jfed.core import ClientWork, Cohort, Population, Sampler, Summation, Tree, make_cohort
 from jfed.local.poisson import poisson_batches
-from jfed.privacy import _by_size, _former, _norms, summing, users
+from jfed.privacy import _by_size, _norms, summing, users
 from jfed.privacy._norms import excess_of_noise as excess_of_noise  # for benchmarks
 from jfed.privacy._whole import whole_messages
 from jfed.privacy.accounting import Releases
@@ -223,9 +223,7 @@ def _local(clip: float | _norms.ByNoise, noise: float) -> optax.GradientTransfor
 def _with_default_norm(
     clip: _norms.ByNoise, noise: float, /, updates: Tree, state: Tree, params: Tree = None, **extra: Any
 ) -> tuple[Tree, Tree]:
-    norm: Any = _LOCAL_NORM
-    if not _former.applies.value:
-        norm = jnp.minimum(clip.bearable(optax.tree.size(updates)), norm)
+    norm: Any = jnp.minimum(clip.bearable(optax.tree.size(updates)), _LOCAL_NORM)
     return users.local_gaussian(clip=norm, noise=noise).update(updates, state, params, **extra)
 
 
@@ -333,7 +331,7 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
         turns=run.turns,
         steps=work.steps,
         batch_size=batch_size,
-        fewest_batches=_by_size.classes_of(batches, 1 if _former.applies.value else _by_size.CLASSES),
+        fewest_batches=_by_size.classes_of(batches, _by_size.CLASSES),
         is_poisson=is_poisson,
     )
     noise = accounts.noise_of if len({*accounts.noises}) > 1 else accounts.noises[0]
@@ -345,8 +343,7 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
         return accounts.spent(completed, np.asarray(size))
 
     _marks.add(spent, covered=Covered(label_of_noise("examples", noise), run.turns(run.rounds)))
-    # `record` counts the steps for `Accounts`, and the checkpoints of version 0.6 have no such counts.
-    guarantee = Guarantee(budget.epsilon, delta, spent, accounts.__call__ if _former.applies.value else accounts)
+    guarantee = Guarantee(budget.epsilon, delta, spent, accounts)
     return Mechanism(private, sampler, run.secure, None, guarantee, accounts.noises[0], words)
 
 

@@ -20,7 +20,7 @@ from jfed._checkpoints.additions import Addition
 from jfed._training import _keys
 from jfed._training._summands import OnGrid, Protection, Static, Wide, is_on_grid, packed, signed, unpacked
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
-from jfed.privacy import _former, _grid, _rotation, _unrounded, discrete, summing
+from jfed.privacy import _grid, _rotation, _unrounded, discrete, summing
 from jfed.privacy._grid import levels_of
 
 _FIRST_RANGE = 2.0**-7  # one that is too small only shortens the first step
@@ -123,7 +123,7 @@ def secure_aggregation(*, fewest: int = 3, largest: float = 10.0, masks: bool = 
         return {
             "most": Static(_most(clients)),
             "ranges": jnp.broadcast_to(ranges, (slots, len(ranges))),
-            "shares": _rule().shares(weights, _most(clients)) if len(ranges) else None,
+            "shares": _grid.shares(weights, _most(clients)) if len(ranges) else None,
             "fine": fine.prepare((), shared, heavier),
             "wide": coarse.prepare((), shared, heavier),
             "masks": masking and masking.prepare((), shared, if_enough(clients)[1]),
@@ -165,7 +165,7 @@ def secure_aggregation(*, fewest: int = 3, largest: float = 10.0, masks: bool = 
         if len(ranges):
             bits = tuple(bits for _, bits, _ in total["like"].value)
             this = _grid.Round(shared.round, jnp.sum(counted.weight > 0), _most(clients), bits)
-            ranges = _rule().next_ranges(ranges, total, this)
+            ranges = _grid.next_ranges(ranges, total, this)
         after = _Ranges(ranges, state.doublings._replace(value=doublings))
         return message, after, metrics | {"too_few": (~enough).astype(jnp.int32)}
 
@@ -205,10 +205,6 @@ def _within_norm(array: OnGrid, shared: Shared) -> jax.Array:
     return _rotation.rotated_back(in_steps / longest, len(array.values), _seed(shared))
 
 
-def _rule() -> _grid.Rule:
-    return _former.GRID if _former.applies.value else _grid.BY_WEIGHT
-
-
 def _most(clients: Cohort) -> int:
     """C."""
     return min(len(clients.ids), clients.drawn.at_most or len(clients.ids))
@@ -229,7 +225,7 @@ def _rounded(arrays: list[OnGrid], shared: Shared, client: Cohort, row: dict) ->
         codes.append(OnGrid(whole.astype(jnp.uint32), (2 * levels_of(array.bits) * most).bit_length()))
         peaks.append(jnp.zeros(()) if array.is_unit else jnp.max(magnitudes, initial=0.0))
         beyond += jnp.sum(magnitudes > 1, dtype=jnp.uint32)
-    report = _rule().report(jnp.array(peaks, jnp.float32), beyond, row["shares"], most) if arrays else {}
+    report = _grid.report(jnp.array(peaks, jnp.float32), beyond, row["shares"], most) if arrays else {}
     return report | {"codes": codes, "like": Static(tuple((x.values.shape, x.bits, x.is_unit) for x in arrays))}
 
 

@@ -1,7 +1,7 @@
 """Opens, writes and reads run folders.
 
 `config.json` records the versions of jfed, JAX and Python, the devices, and a format number that stands for all files
-of its folder. Checkpoints and adapters state their format too. The tests resume folders that earlier releases wrote.
+of its folder. Checkpoints and adapters state their format too. The tests open folders that earlier releases wrote.
 
 `experiment.over_cells` makes a folder for each cell. If several processes share a run, the first writes all files
 except checkpoints, to which each process writes its part.
@@ -143,9 +143,7 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
         )
     folder.mkdir(parents=True, exist_ok=True)
     content: dict[str, Any] = {"config": config, "environment": _environment(), "format": _formats.RUN}
-    content["partitions"] = _formats.PARTITIONS
-    if not (folder.name == f"seed_{config.get('seed')}" and has_former_defaults(folder.parent)):
-        content["defaults"] = _formats.DEFAULTS
+    content |= {"partitions": _formats.PARTITIONS, "defaults": _formats.DEFAULTS}
     _files.write(folder / "config.json", json.dumps(content | more, indent=2))
 
 
@@ -201,14 +199,6 @@ def is_copy(folder: Path) -> bool:
     """Whether a folder only repeats the run of its parent, as `seed_0` does for the single seed of an experiment."""
     try:
         return _files.read_json(folder / "config.json")["copy_of"] == ".."
-    except (OSError, *_files.MISFIT):
-        return False
-
-
-def has_former_defaults(folder: Path) -> bool:
-    """Whether a run was begun by version 0.6 or an earlier one, whose defaults for privacy all its seeds keep."""
-    try:
-        return "defaults" not in _files.read_json(folder / "config.json")
     except (OSError, *_files.MISFIT):
         return False
 

@@ -7,12 +7,6 @@ REASONS = {
     "jfed/experiment/_protections/signal.py::check": [
         "the noise is that of the budget, so epsilon and accuracy are true; only the accuracy will be low",
     ],
-    "jfed/experiment/_released/_over_seeds_folders.py::kept": [
-        "only a copy in an earlier layout is incomplete; results are read from the runs themselves",
-    ],
-    "jfed/experiment/_released/_partitions.py::_warn": [
-        "all runs of the folder have the one partition that they began with, and its tables say which",
-    ],
     "jfed/experiment/folder/_repetition.py::check_cells": [
         "the new folder has the results of its own values, which its config records",
     ],

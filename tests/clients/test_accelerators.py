@@ -19,7 +19,7 @@ from jfed._programs import _memory
 from jfed.clients import _accelerators, _modelled_time, cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import _works
-from jfed.experiment._released._checksums import described
+from jfed.experiment._described import described
 from jfed.models import conv2d, from_pair, mixed_precision
 
 KEY = jax.random.key(0)

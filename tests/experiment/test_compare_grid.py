@@ -5,8 +5,6 @@ import pytest
 from helpers.small_comparisons import TEST, TRAIN, cells_of, compared
 
 from jfed import algorithms, availability, data, models, report, run
-from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _revisions
 from jfed.experiment.training import _grids
 from jfed.report.comparison import ending
 
@@ -151,27 +149,6 @@ def test_a_hyperparameter_of_the_stage_before_a_test_is_tuned(method, name, valu
     given = compared([f"{method}:{name}={values[1]}"], tmp_path / "given", **options)
     assert result.cell(method).tuned == {name: values[1]}
     assert result.final(method) == given.final(given.cells[0].method)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["tune", "grid"])
-def test_runs_that_began_before_that_stage_could_be_tuned_resume_with_their_one_value(kind, tmp_path, monkeypatch):
-    def mine(work, calibration_rate=0.1):
-        return algorithms.fedprox(work, mu=calibration_rate)
-
-    options = {"model": "mlp:8", "test": 0.25, "rounds": 2, kind: {"calibration_rate": [1e-6, 0.1]}}
-    with monkeypatch.context() as as_in_0_6:
-        as_in_0_6.setattr(Cell, "tunable", Cell._of_rounds)
-        as_in_0_6.setattr(_revisions, "STAGES", "no mark")
-        first = compared(["ccvr", mine], tmp_path, **options)
-    with pytest.raises(ValueError, match="began with one value of calibration_rate"):
-        compared(["ccvr", mine], tmp_path, resume=True, **options)
-    compared(["ccvr", mine], tmp_path, resume=True, accept_changes=True, **options)
-    second = compared(["ccvr", mine, "tuned=ccvr"], tmp_path, resume=True, **options)
-    assert second.final("ccvr") == first.final("ccvr") and not second.cell("ccvr").tuned
-    assert "calibration_rate" in second.cell("tuned").tuned
-    third = compared(["tuned=ccvr"], tmp_path, resume=True, **options)  # runs that began with the list keep it
-    assert third.cell("tuned").tuned == second.cell("tuned").tuned
 
 
 @pytest.mark.parametrize("options", [{"test": TEST}, {"test": 0.25, "validation": TEST}])

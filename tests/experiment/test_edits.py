@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 from helpers.small_comparisons import cells_of, compared
-from released import methods
 
 from jfed import clients, compress
 from jfed._training import _declaration
@@ -362,23 +361,3 @@ def test_the_runs_of_an_edited_round_are_refused_until_that_is_accepted(loaded, 
         resumed("8")
     resumed("8", accept_changes=True)
     assert "precede a change: rate was 0.7, is 0.8" in resumed("8").caption
-
-
-@pytest.fixture
-def of_release(tmp_path):
-    shutil.unpack_archive(Path(methods.__file__).with_name("in_python_369394c.zip"), tmp_path / "out")
-    return tmp_path / "out"
-
-
-def test_an_unedited_round_of_an_earlier_release_resumes_and_continues(of_release, tmp_path):
-    for _ in range(2):  # the second call finds the log filled
-        resumed = methods.in_python(of_release, rounds=3)
-    whole = methods.in_python(tmp_path / "whole", rounds=3)
-    np.testing.assert_allclose(resumed["ours"]["loss"], whole["ours"]["loss"], rtol=1e-4)
-
-
-@pytest.mark.parametrize("rates", [[8.0, 4.0, 2.0], []])
-def test_an_edited_round_of_an_earlier_release_is_refused(rates, of_release, monkeypatch):
-    monkeypatch.setattr(methods, "SERVER_RATES", rates)
-    with pytest.raises(ValueError, match="the value of SERVER_RATES"):
-        methods.in_python(of_release)

@@ -14,7 +14,7 @@ from jfed import algorithms, data, declare, local, messages, metrics, models, po
 from jfed.experiment._attacks import checks, factories
 from jfed.experiment._workloads import choice
 from jfed.experiment._workloads.data import contents, libsvm, reading
-from jfed.experiment.folder import _identity, _repeat, _revisions
+from jfed.experiment.folder import _identity, _repeat
 
 
 def arrays(labels, rows=slice(240)):
@@ -207,19 +207,6 @@ def test_an_attack_aims_at_a_label(labels, named):
 def test_labels_from_1_are_flipped_among_themselves():
     batch = SimpleNamespace(examples={"y": jnp.array([1, 2, 3])})
     assert attacked(arrays([1, 2, 3]), "label_flip")[1].batch(batch, None)["y"].tolist() == [3, 2, 1]
-
-
-@pytest.mark.parametrize(
-    ("train", "attack", "is_revised"),
-    [
-        (arrays([1, 2, 3]), "label_flip", True),
-        (arrays([1, 2, 3]), "label_flip:target=1", False),
-        (arrays([1, 2, 3]), "label_flip:num_classes=4", False),
-        (table([1, 2, 3]), "label_flip", False),
-    ],
-)
-def test_only_stored_flips_of_labels_from_1_are_in_doubt(train, attack, is_revised):
-    assert ("poisoning.label_flip" in _revisions.of(attacked(train, attack)[0], {"poisoning.label_flip"})) == is_revised
 
 
 def test_a_number_that_is_a_label_too_is_refused():

@@ -13,7 +13,6 @@ from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, compress, declare
 from jfed.experiment import _spelling, _strategies, _words, registry
-from jfed.experiment.folder import _revisions
 from jfed.experiment.plan import _compressors
 from jfed.experiment.training import _checks
 
@@ -179,12 +178,6 @@ def test_only_a_dense_message_gets_a_note(capsys):
 def test_the_top_k_of_the_manual_has_the_results_and_bytes_of_the_built_in_one(fraction):
     my_top_k = manual.function(manual.DOCS / "compression.md", "my_top_k")
     assert_sends_alike(compress.error_feedback(my_top_k(fraction)), f"top_k:{fraction}+ef")
-
-
-def test_stored_casts_are_revised_only_where_they_are_summed():
-    values = {"devices": 4, "uplink": "low_precision:float16", "num_clients": ..., "cohort": ...}
-    for cell in cells_of(["ring", "all_to_all"], **values):
-        assert bool(_revisions.of(cell, {"compress.low_precision"})) == (cell.method is _strategies.ring)
 
 
 def test_an_nnx_class_that_needs_arguments_is_sent_to_its_adapter():

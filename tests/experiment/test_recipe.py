@@ -11,7 +11,6 @@ from helpers import small_comparisons
 
 from jfed import algorithms, clients, data, local, models, run
 from jfed.experiment import _by_name, registry
-from jfed.experiment._released._checksums import described
 from jfed.experiment._workloads import blueprints
 from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
@@ -134,18 +133,6 @@ def test_the_augmentation_of_a_method_does_not_reach_local_sgd_as_the_users_work
 
     cells = cells_of([semi_supervised], work=work, augment=data.augment.flip())
     assert [taken - {"optimizer"} for taken in taken_by_work(cells)] == [set()]
-
-
-def test_a_comparison_without_a_recipe_keeps_the_checksum_of_its_work():
-    (cell,) = cells_of(["fedavg"], momentum=0.9, clip=None)
-    assert described(cell.work) == "plain_sgd eda6819f"
-    assert "clip" not in cell.reads and "clipped" not in small_comparisons.caption_of([cell])
-
-
-def test_work_without_augmentation_keeps_the_checksum_of_released_folders():
-    loss = models.cross_entropy(models.two_nn(16, 3))
-    assert described(local.sgd(loss, optax.sgd(0.1), batch_size=2)) == "ClientWork f89b110e"
-    assert described(local.sgd) == "sgd c253c123"
 
 
 def test_an_augmentation_is_a_name_a_function_of_a_file_or_a_function(tmp_path):

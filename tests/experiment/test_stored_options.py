@@ -1,10 +1,8 @@
 """A run resumes with its own command line after the options of its script have changed."""
 
 import dataclasses
-import json
 
 import pytest
-from test_experiments import options_of
 
 from jfed import experiment, report
 from jfed.experiment.folder import _changes, _user_code
@@ -39,31 +37,6 @@ def test_a_run_resumes_if_its_script_has_gained_or_lost_an_option(tmp_path, more
 def test_another_value_and_the_folder_of_another_script_are_refused(tmp_path, stored, given):
     with pytest.raises(ValueError, match="another config"):
         resumed(tmp_path, stored, **given)
-
-
-@pytest.mark.parametrize(
-    ("name", "flags", "stored"),
-    [
-        (
-            "time_to_accuracy",
-            [],
-            {"ways": ["all of 100", "first 100 of 130", "tiers of speed", "highest loss", "Oort"]},
-        ),
-        ("without_labels", ["--smoke"], {"ways": ["pixels", "an untrained encoder", "SimCLR, FedAvg"]}),
-        ("sync_vs_async", ["--smoke"], {"batch_size": 32, "learning_rates": [0.05, 0.1], "delays": [0, 2]}),
-    ],
-)
-def test_a_run_keeps_the_defaults_that_a_released_script_had(tmp_path, name, flags, stored):
-    report.open_run(tmp_path, stored)
-    options = options_of(name, *flags, "--resume", "--out", str(tmp_path))
-    assert json.loads(json.dumps(options.named(*stored))) == stored
-
-
-@pytest.mark.parametrize(("stored", "flags"), [(64, []), (32, ["--batch-size", "64"])])
-def test_a_former_default_replaces_neither_another_stored_value_nor_a_flag(tmp_path, stored, flags):
-    report.open_run(tmp_path, {"batch_size": stored})
-    options = options_of("sync_vs_async", "--smoke", "--resume", "--out", str(tmp_path), *flags)
-    assert options.batch_size == (64 if flags else 128)
 
 
 def test_a_new_option_changes_no_code_of_a_comparison_and_a_new_default_of_another_class_does():

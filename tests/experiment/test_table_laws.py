@@ -19,7 +19,6 @@ from jfed import aggregate, algorithms, core, data, declare, models, report, sam
 from jfed._training import _optimizer
 from jfed.experiment._workloads.seen import Run
 from jfed.experiment._wrappers.witness import witnessed
-from jfed.experiment.folder import _revisions
 
 CLIENTS = data.population(TRAIN, [40] * 6)
 
@@ -76,18 +75,16 @@ def test_each_function_gets_the_examples_of_the_clients_of_its_run_and_no_others
         assert got == dict.fromkeys(["derived", "method", "sampler"], rows(population))
 
 
-def test_train_stays_as_it_is_and_stored_runs_are_not_in_doubt_if_nothing_is_held_out():
+def test_train_stays_as_it_is_if_nothing_is_held_out():
     got = []
 
     def ours(work, train):
         got.append(train)
         return algorithms.fedavg(work)
 
-    [whole], [split] = cells_of([ours]), cells_of([ours], test=0.25)
+    [whole] = cells_of([ours])
     whole.made()
     assert got[-1] is whole.clients.train
-    assert not _revisions.since({}, _revisions.of(whole, set()))
-    assert "holds out" in _revisions.since({}, _revisions.of(split, set()))[0]
 
 
 def test_a_defence_trains_on_no_validation_example():

@@ -19,7 +19,6 @@ from helpers.small_comparisons import cells_of, compared, planned
 
 from jfed import aggregate, algorithms, availability, compress, core, declare, gossip, messages, parallel, privacy
 from jfed._jax.equality.digest import digest
-from jfed._training import _declaration
 from jfed.experiment import _by_name, registry
 from jfed.experiment.cell import traffic_of_test
 from jfed.experiment.plan import _ambiguities
@@ -160,25 +159,6 @@ def with_fast_server(work, **options):
 @declare.strategy("Local")
 def local_sgd(loss, optimizer, workers):
     return parallel.local_sgd(loss, optimizer, workers=workers, steps=2)
-
-
-@pytest.mark.parametrize(
-    ("make", "values", "has_changed"),
-    [
-        (with_fast_server, {}, False),
-        (with_fast_server, {"privacy": "local:4"}, True),
-        (with_fast_server, {"privacy": "local:4,clip=1"}, False),
-        (algorithms.fedavg, {"privacy": "local:4"}, False),
-        (local_sgd, {"devices": 1, "local_steps": 2, "num_clients": ..., "cohort": ...}, True),
-    ],
-)
-def test_a_stored_run_can_go_on_without_what_its_round_now_inherits(make, values, has_changed):
-    wrapper = functools.wraps(make)(lambda **arguments: unchanged_round(make(**arguments)))
-    (cell,) = cells_of({"wrapped": wrapper}, **values)
-    assert (cell.as_written is not None) == has_changed
-    if has_changed:
-        declaration = _declaration.of(cell.as_written()._bare_algorithm())
-        assert declaration.parts.server is None and declaration.steps is None
 
 
 def fine_tuned(work, model, **options):

@@ -10,7 +10,6 @@ from helpers import small_comparisons, tiny_models
 from helpers.cases import cases
 
 from jfed import models, tree
-from jfed.experiment._released._checksums import described
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)
@@ -105,25 +104,6 @@ def test_a_model_without_a_head_and_a_head_that_is_none_are_refused_with_the_fix
     with pytest.raises(ValueError, match="top/layers.*did not call it"):
         model = models.from_nnx(Nnx, head="top/layers")
         jax.eval_shape(model.features_and_logits, drawn(model), IMAGES)
-
-
-def test_compare_takes_the_released_models_for_the_same_as_before():
-    released = {
-        "two_nn": models.two_nn(),
-        "lenet_gn": models.lenet_gn(),
-        "char_gru": models.char_gru(11),
-        "transformer": models.transformer(11, width=8, layers=1, heads=2, context=9),
-        "chain": models.chain(models.mlp(3, 4), models.mlp(4, 2)),
-        "linen": models.from_linen(linen.Sequential([linen.Conv(2, (1, 1)), linen.BatchNorm(False)]), IMAGES),
-    }
-    assert {name: described(model.apply) for name, model in released.items()} == {
-        "two_nn": "apply_fn 8ca9a524",
-        "lenet_gn": "apply_fn 5fa9e739",
-        "char_gru": "apply_fn 25bb8930",
-        "transformer": "apply 7f83d351",
-        "chain": "<lambda> ac4c2104",
-        "linen": "apply_and_measure_fn 44944f75",
-    }
 
 
 def plain_net(params, x, key=None):

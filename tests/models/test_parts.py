@@ -25,7 +25,7 @@ from jfed import (
     sampling,
     tree,
 )
-from jfed.experiment._released._checksums import described
+from jfed.experiment._described import described
 from jfed.models.published import forward
 
 KEY = jax.random.key(0)

@@ -899,32 +899,4 @@ FAULTS = [
         "if True:",
         "tests/data/test_partition.py -k lack_owners",
     ),
-    Fault(
-        "classes: a resumed folder forgets its former partition",
-        "jfed/experiment/training/_tasks.py",
-        "former_classes=ON_FORMER_DRAW.get() is not None",
-        "former_classes=False",
-        "tests/test_released_partitions.py -k by_name",
-    ),
-    Fault(
-        "classes: runs on the former partition are reused",
-        "jfed/experiment/training/_reuse.py",
-        "stored.may_have_former_classes != own.former_classes",
-        "False",
-        "tests/test_released_partitions.py -k neither",
-    ),
-    Fault(
-        "classes: a script's rows go back to their former owners in another order",
-        "jfed/experiment/_released/_partitions.py",
-        "rows[np.argsort(by_client)]",
-        "rows",
-        "tests/test_released_partitions.py -k script_go_on",
-    ),
-    Fault(
-        "classes: a script's run on another partition is taken for a former draw",
-        "jfed/experiment/_released/_partitions.py",
-        "np.isin(who.astype(np.int64) * num_labels + ranks, drawn).all()",
-        "np.isin(who.astype(np.int64) * num_labels + ranks, drawn).any()",
-        "tests/test_released_partitions.py -k recorded_iid",
-    ),
 ]

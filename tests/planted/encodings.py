@@ -70,20 +70,6 @@ FAULTS = [
         "tests/experiment/test_predicting.py -k kept_scaling",
     ),
     Fault(
-        "encoding: a released folder tests by the sites of its test file",
-        "jfed/experiment/plan/_priors.py",
-        "has_test and not is_by_client",
-        "False",
-        "tests/test_released.py -k encoding_that_it_began_with",
-    ),
-    Fault(
-        "encoding: a released folder takes the declared classes",
-        f"{_DATA}/alignment.py",
-        "return with_classes(whole, list(begun.classes))",
-        "return whole",
-        "tests/test_released.py -k encoding_that_it_began_with",
-    ),
-    Fault(
         "encoding: the kept model is that of the last round",
         "jfed/experiment/kept.py",
         '"validation": f"validation_{metric}", ',

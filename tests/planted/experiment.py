@@ -32,20 +32,6 @@ FAULTS = [
         "tests/poisoning/test_reports.py -k futile",
     ),
     Fault(
-        "older folders: every seed of a migrated cell has the curve of the first",
-        "jfed/experiment/_released/_over_cells_folders.py",
-        "x[cell.picked, seed, point]",
-        "x[cell.picked, 0, point]",
-        "tests/experiment/test_over_cells_folders.py",
-    ),
-    Fault(
-        "older folders: a migration that starts again logs rows twice",
-        "jfed/experiment/_released/_over_cells_folders.py",
-        "report.rewind(one, 0)",
-        "pass",
-        "tests/experiment/test_over_cells_folders.py",
-    ),
-    Fault(
         "legible: a whole number is a share of top-k",
         "jfed/experiment/_words.py",
         'free = ["k", *free]',
@@ -172,13 +158,6 @@ FAULTS = [
         "tests/test_messages.py -k a_script_keeps",
     ),
     Fault(
-        "house: an older folder takes any value",
-        "jfed/experiment/_released/__init__.py",
-        "if is_name or not _checksums.is_private(value) or _described.is_public(value):",
-        "if False:",
-        "tests/test_released.py -k refuses_other_values",
-    ),
-    Fault(
         "workload: a kept model follows an accepted change",
         "jfed/experiment/kept.py",
         "read_blueprint(path.parent) or ",
@@ -191,13 +170,6 @@ FAULTS = [
         " if not _is_docstring(part)",
         "",
         "tests/experiment/test_user_code.py",
-    ),
-    Fault(
-        "identity: a released folder takes other moments",
-        "jfed/experiment/_released/__init__.py",
-        "(stored.begun_in == 3 and",
-        "(False and",
-        "tests/test_released.py::test_a_comparison_of_the_released_kit_takes_one_more_seed[forget-60c406b]",
     ),
     Fault(
         "protections: a method may ignore its noise",
@@ -261,20 +233,6 @@ FAULTS = [
         ' | {"work": plain["work"]}',
         "",
         "tests/experiment/test_wrappers.py -k plain_one",
-    ),
-    Fault(
-        "one delta: stored rows keep their epsilon",
-        "jfed/experiment/training/_running.py",
-        "_released.restate_epsilons(run.folder, cell)",
-        "pass",
-        "tests/experiment/test_stored_epsilons.py -k killed",
-    ),
-    Fault(
-        "one delta: stored rows get the default delta",
-        "jfed/experiment/_dp_fedavg.py",
-        "rounds=done, delta=delta",
-        "rounds=done, delta=num_clients**-1.1",
-        "tests/experiment/test_stored_epsilons.py -k killed",
     ),
     Fault(
         "devices: a resumed run takes the newest winner",

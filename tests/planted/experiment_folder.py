@@ -102,13 +102,6 @@ FAULTS = [
         "tests/experiment/test_changes.py -k by_names",
     ),
     Fault(
-        "labels: stored flips of labels from 1 resume without a doubt",
-        "jfed/experiment/folder/_revisions.py",
-        'start at 1", _flips_from_one)',
-        'start at 1", _in_float64)',
-        "tests/experiment/test_labels_of_data.py -k stored_flips",
-    ),
-    Fault(
         "identity: a revision flags the runs that it leaves as they are",
         "jfed/experiment/folder/_revisions.py",
         " and row.applies(cell, used)",
@@ -128,20 +121,6 @@ FAULTS = [
         "return bool(switch(value))",
         "return bool(value)",
         "tests/experiment/test_config.py",
-    ),
-    Fault(
-        "reader: released runs lose their head",
-        "jfed/experiment/_released/_heads.py",
-        "return None if before == head(()) else before",
-        "return None",
-        "tests/test_released.py -k flax_remat",
-    ),
-    Fault(
-        "reader: new runs resume with the former head",
-        "jfed/experiment/folder/_revisions.py",
-        "{HEAD: [2]} if of_the_head(cell) else {}",
-        "{}",
-        "tests/programs/test_checkpoints.py -k head",
     ),
     Fault(
         "edits: the values that a factory has read are not described",
@@ -207,13 +186,6 @@ FAULTS = [
         "tests/experiment/test_edits.py -k has_filled",
     ),
     Fault(
-        "edits: the lists in a folder of 0.6 are not compared",
-        "jfed/experiment/folder/_changes.py",
-        "if new.program.endswith(CALLS_HOST):",
-        "if False:",
-        "tests/experiment/test_edits.py -k release_is_refused",
-    ),
-    Fault(
         "edits: an upgrade refuses the variables of a round in Python",
         "jfed/experiment/folder/_changes.py",
         "if new.program.endswith(IN_PYTHON):",
@@ -258,8 +230,8 @@ FAULTS = [
     Fault(
         "another Python: a new key of a captured dict is no change",
         "jfed/experiment/folder/_changes.py",
-        "name in was and _is_same_entry(name, was[name], x)",
-        "name not in was or _is_same_entry(name, was[name], x)",
+        "name in was and was[name] == x",
+        "name not in was or was[name] == x",
         "tests/test_python_versions.py -k an_edited_function",
     ),
     Fault(
@@ -298,25 +270,11 @@ FAULTS = [
         "tests/test_released.py -k no_other_size_of_the_model",
     ),
     Fault(
-        "kept: a model without its recorded scaling never loads",
-        "jfed/experiment/_released/__init__.py",
-        "if steps and not scaled_inputs:",
-        "if steps:",
-        "tests/test_released.py -k lacks_its_scaling",
-    ),
-    Fault(
         "kept: inputs may be scaled twice",
         "jfed/experiment/kept.py",
         "if scaled_inputs and (blueprint.inputs or blueprint.features):",
         "if False:",
         "tests/test_released.py -k scales_them_too",
-    ),
-    Fault(
-        "released: stored rounds get today's count of bytes",
-        "jfed/report/_stored_costs.py",
-        "* end.get(name, last)",
-        "* last",
-        "tests/test_released.py -k add_todays_count",
     ),
     Fault(
         "released: further rounds drop the last stored row",

@@ -11,13 +11,6 @@ FAULTS = [
         "tests/experiment/test_next_words.py -k table",
     ),
     Fault(
-        "keyboards: a released folder is cut into characters",
-        "jfed/experiment/_released/_readings.py",
-        'return (out / "vocabulary.json").exists()',
-        "return False",
-        "tests/experiment/test_next_words.py -k resumes",
-    ),
-    Fault(
         "first hour: a class number beyond a table's words passes",
         "jfed/experiment/_workloads/data/labels.py",
         "np.max(y)) >= len(classes)",
@@ -410,34 +403,6 @@ FAULTS = [
         "tests/experiment/test_language_task.py -k loop",
     ),
     Fault(
-        "language task: a released run starts again",
-        "jfed/experiment/_released/_over_seeds_folders.py",
-        "self._take_over(seed, method)",
-        "pass",
-        "tests/experiment/test_language_scripts.py -k one_seed",
-    ),
-    Fault(
-        "language task: a single seed is not copied back",
-        "jfed/experiment/_released/_over_seeds_folders.py",
-        "copy_into(out, at_top)",
-        "copy_into(out, [])",
-        "tests/experiment/test_language_scripts.py -k one_seed",
-    ),
-    Fault(
-        "language task: a finished run is migrated",
-        "jfed/experiment/_released/_over_seeds_folders.py",
-        "== options.seeds",
-        "== 0",
-        "tests/experiment/test_language_scripts.py -k stays",
-    ),
-    Fault(
-        "language task: train_lm cannot change its mesh",
-        "jfed/experiment/_released/_over_seeds_folders.py",
-        "not (self.has_index and self.has_subfolders)",
-        "not self.has_index",
-        "tests/experiment/test_language_scripts.py -k changes_its",
-    ),
-    Fault(
         "language task: psum has no latency",
         "jfed/experiment/_workloads/distributed/costs.py",
         "other_rounds * link.alpha",
@@ -492,13 +457,6 @@ FAULTS = [
         '"float32" if blueprint.lora else None',
         "None",
         "tests/experiment/test_language_models.py -k survive",
-    ),
-    Fault(
-        "language run: a user's file gets its old text",
-        "jfed/experiment/_released/_over_seeds_folders.py",
-        "path.name in _OF_A_RUN",
-        "path != cell",
-        "tests/experiment/test_language_scripts.py -k users_files",
     ),
     Fault(
         "online: a round trains on the next period too",

@@ -132,20 +132,6 @@ FAULTS = [
         "tests/experiment/test_compare_grid.py -k stage_before",
     ),
     Fault(
-        "porting: runs of 0.6 lose the one value of their last stage",
-        "jfed/experiment/_released/_stages.py",
-        "if not names or _revisions.STAGES in stored.fingerprint.revisions:",
-        "if True:",
-        "tests/experiment/test_compare_grid.py -k their_one_value",
-    ),
-    Fault(
-        "porting: new runs lose the lists of their last stage",
-        "jfed/experiment/_released/_stages.py",
-        "if not names or _revisions.STAGES in stored.fingerprint.revisions:",
-        "if not names:",
-        "tests/experiment/test_compare_grid.py -k their_one_value",
-    ),
-    Fault(
         "porting: the columns of a frame are not compared with those of a table",
         "jfed/experiment/_workloads/data/further.py",
         "wanted = rules or source.rules",

@@ -88,28 +88,6 @@ FAULTS = [
         "tests/experiment/test_spending.py -k signal",
     ),
     Fault(
-        "former: a stored run gets today's defaults",
-        "jfed/experiment/_released/_protections.py",
-        "has_former_defaults=True",
-        "has_former_defaults=False",
-        "tests/test_released.py::test_a_comparison_of_the_released_kit_resumes_without_training_finished_runs"
-        "[budgets_killed-369394c]",
-    ),
-    Fault(
-        "kept defaults: a recorded run gets today's",
-        "jfed/experiment/recording.py",
-        "algorithm = _former.continued(algorithm)",
-        "pass",
-        "tests/test_released.py::test_a_recorded_private_run_keeps_the_defaults_that_it_began_with[central_dp]",
-    ),
-    Fault(
-        "kept defaults: further seeds get today's",
-        "jfed/report/_folder.py",
-        "and has_former_defaults(folder.parent)",
-        "and False",
-        "tests/test_released.py::test_further_seeds_of_a_released_run_keep_its_defaults",
-    ),
-    Fault(
         "votes: the histogram has exact weights",
         "jfed/privacy/_grid.py",
         "jnp.round(over_mean)",

@@ -18,13 +18,6 @@ FAULTS = [
         "tests/programs/test_operations.py -k share_an_array",
     ),
     Fault(
-        "tables: a slice of several ids is the client's own",
-        "jfed/_programs/_tables.py",
-        " and eqn.invars[0].aval == eqn.outvars[0].aval",
-        "",
-        "tests/programs/test_operations.py -k table_of_a_group",
-    ),
-    Fault(
         "frozen model: alpha is not compared",
         "jfed/_programs/_frozen.py",
         'server["scales"] != node["scales"]',

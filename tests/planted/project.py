@@ -53,13 +53,6 @@ FAULTS = [
         "tests/clients/test_accelerators.py -k keep_the_text",
     ),
     Fault(
-        "help: a released address is lost",
-        "docs/clusters.md",
-        '<a id="resuming"></a>',
-        "",
-        "tests/test_manual_links.py -k addresses",
-    ),
-    Fault(
         "help: a link names no heading",
         "docs/runs.md",
         "## Final models",

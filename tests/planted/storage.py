@@ -4,6 +4,20 @@ from planted import Fault
 
 FAULTS = [
     Fault(
+        "former rules: a run of 0.7 is trained on",
+        "jfed/_storage/migrate.py",
+        'if "partitions" not in stored or',
+        "if False or",
+        "tests/test_released.py -k is_not_trained_on",
+    ),
+    Fault(
+        "former rules: a comparison stays refused after its runs were set aside",
+        "jfed/experiment/folder/_set_aside.py",
+        "migrate.renew(out)",
+        "pass",
+        "tests/test_released.py -k set_aside_whole",
+    ),
+    Fault(
         "released: a stored Counter of a round in Python is no longer known",
         "jfed/_storage/_snapshots.py",
         "(dict, collections.OrderedDict, collections.Counter)",

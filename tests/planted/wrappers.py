@@ -49,13 +49,6 @@ FAULTS = [
         f"{_NOISE} -k reads_no_examples",
     ),
     Fault(
-        "wrappers: a stored private run goes on with the clipping norm of an inherited server",
-        "jfed/experiment/plan/_inheriting.py",
-        "cell.rounds) != 1)",
-        "cell.rounds) < 1)",
-        f"{_METHODS} -k a_stored_run_can_go_on",
-    ),
-    Fault(
         "wrappers: a plain round beside a secure one passes",
         _CHECKS,
         "counts.secure_sums < max(counts.trainings, 1)",
@@ -75,27 +68,6 @@ FAULTS = [
         "defaults | explicit, _STAGES",
         "defaults, _STAGES",
         f"{_METHODS} -k adapts_by_the_arguments",
-    ),
-    Fault(
-        "wrappers: stored runs inherit what they did not begin with",
-        "jfed/experiment/_released/_wrappers.py",
-        " else cell.as_written()",
-        " else cell",
-        "tests/test_released.py -k wrapped_methods_of",
-    ),
-    Fault(
-        "wrappers: new runs lose what they have inherited when they resume",
-        "jfed/experiment/_released/_wrappers.py",
-        " or _has_inherited(stored)",
-        "",
-        "tests/test_released.py -k wrapped_methods_of",
-    ),
-    Fault(
-        "wrappers: a new run takes a value that its baseline refuses, if the folder resumes",
-        "jfed/experiment/_released/_wrappers.py",
-        "all(one and not _has_inherited(one) for one in stored)",
-        "all(not (one and _has_inherited(one)) for one in stored)",
-        "tests/test_released.py -k its_baseline_refuses",
     ),
     Fault(
         "wrappers: a chain with a further link counts as the mean",

@@ -11,7 +11,7 @@ from helpers.cases import cases
 
 from jfed import algorithms, core, local, privacy
 from jfed.clients import vectorised
-from jfed.experiment._released._checksums import described
+from jfed.experiment._described import described
 from jfed.local import links
 
 CLIP, X = 0.5, np.array([0.25, 2.0, -30.0], np.float32)

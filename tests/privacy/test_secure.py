@@ -117,7 +117,7 @@ def test_large_clients_keep_their_long_updates_also_if_they_come_seldom(present)
 
 
 def test_no_weights_give_the_clients_of_a_sum_more_levels_than_it_holds():
-    random, shares = np.random.default_rng(0), jax.jit(_grid.BY_WEIGHT.shares, static_argnums=1)
+    random, shares = np.random.default_rng(0), jax.jit(_grid.shares, static_argnums=1)
     nominal = 2 ** np.arange(1, 8) - 1
     for most, sigma in itertools.product((7, 3000), (0, 1e-6, 0.1, 1.5, 5)):
         weights = (random.lognormal(0, sigma, 3000) * (random.random(3000) > sigma / 10)).astype(np.float32)
@@ -128,7 +128,7 @@ def test_no_weights_give_the_clients_of_a_sum_more_levels_than_it_holds():
 
 def test_the_histogram_of_magnitudes_does_not_tell_clients_of_usual_sizes_apart():
     weights = jnp.array([21.0, 30, 34, 38, 43, 0, 120, 11])
-    np.testing.assert_array_equal(_grid.BY_WEIGHT.shares(weights, 8).votes, [1, 1, 1, 1, 1, 0, 3, 1])
+    np.testing.assert_array_equal(_grid.shares(weights, 8).votes, [1, 1, 1, 1, 1, 0, 3, 1])
 
 
 def test_all_numbers_beyond_the_grid_are_counted_until_it_has_grown():

@@ -12,7 +12,7 @@ _MARGIN = 2.0  # of the advice over the least that gives no warning
 def check(cell: Cell, numbers: int) -> None:
     """Names the cohort that would do for a model of so many parameters, within the population if that suffices."""
     private = cell.private
-    if private is None or private.budget.kind == "example" or cell.has_former_defaults:
+    if private is None or private.budget.kind == "example":
         return
     values, num_clients = cell.protected_arguments(), len(private.size)
 

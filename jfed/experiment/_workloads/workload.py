@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, Self
 import jax
 
 from jfed import declare
-from jfed._jax import bodies
 from jfed._programs._head import head_of
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Population, Sampler, Tree
@@ -273,11 +272,11 @@ class Workload:
         """Writes the model of a finished run for other libraries, and returns whether it has."""
         return False
 
-    def head(self, keep: bodies.Kinds = ()) -> Callable[[str], bool]:
-        """Tells whether the path of a parameter belongs to the model's head; `keep` is that of `head_of`."""
+    def head(self) -> Callable[[str], bool]:
+        """Tells whether the path of a parameter belongs to the model's head."""
         examples = self.clients.first_examples()
         inputs = examples["x"] if isinstance(examples, Mapping) and "x" in examples else examples
-        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs), keep=keep)
+        return head_of(self.model, jax.tree.map(lambda x: x[:2], inputs))
 
     def evaluation(self, algorithm: Algorithm, declared: declare.Method, values: Values) -> Evaluation:
         """Evaluates the model that a method's paper tests, by `values["metrics"]` and by the host's metrics."""

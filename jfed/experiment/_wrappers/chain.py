@@ -20,7 +20,6 @@ WRAPPERS: tuple[Wrapper, ...] = (
     kinds.FLEET,
     kinds.SECURE_SUM,
     kinds.PRIVACY,  # replaces the secure sum by one with noise, and weighs the clients that the fleet invites
-    kinds.FORMER_DEFAULTS,
     kinds.ATTACK,  # tampers with the private work, which the mechanism has made from an honest one
 )
 """From the innermost to the outermost: each changes what those before it have made."""

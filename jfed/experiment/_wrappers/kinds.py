@@ -20,7 +20,6 @@ from jfed.experiment._wrappers.wrapper import Changes, Wrapper
 from jfed.experiment.options import names
 from jfed.experiment.plan import _protocol
 from jfed.poisoning import adaptive
-from jfed.privacy import _former
 
 if TYPE_CHECKING:
     from jfed.experiment.cell import Cell
@@ -144,13 +143,6 @@ def _private_sampler(sampler: Sampler, mechanism: privacy.Mechanism, *, invites:
     return sampler if mechanism.work.by_example else sampling.equally_weighted(sampler)
 
 
-def _with_former_defaults(cell: "Cell", values: Values) -> Changes:
-    """Gives further seeds the defaults for privacy with which the first ones began."""
-    return (
-        Changes(algorithm=lambda algorithm, _: _former.continued(algorithm)) if cell.has_former_defaults else Changes()
-    )
-
-
 def _under_attack(cell: "Cell", values: Values) -> Changes:
     """Adds attackers and a defence to the method, and what they achieve to the evaluation."""
     if cell.threat is None:
@@ -192,5 +184,4 @@ CLOCK = Wrapper(_with_clock, reads=lambda cell: {"clock"} if cell.clock else set
 FLEET = Wrapper(_on_fleet, reads=lambda cell: cell.protections & {*system.OF_DEVICES})
 SECURE_SUM = Wrapper(_with_secure_sum, reads=lambda cell: cell.protections & {"secure_sum"})
 PRIVACY = Wrapper(_with_privacy, reads=lambda cell: cell.protections & {*names("privacy")})
-FORMER_DEFAULTS = Wrapper(_with_former_defaults)
 ATTACK = Wrapper(_under_attack, reads=lambda cell: set() if cell.threat is None else cell.threat.names)

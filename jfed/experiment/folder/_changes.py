@@ -4,9 +4,7 @@
 model or the state.
 
 What may or may not have changed a result is refused as well, and can always be accepted: a variable that a round in
-Python reads, or in a folder of version 0.3 or 0.4 another checksum for an object of jfed. Folders up to version 0.5
-hold the source of the user's functions, but not what these read; they learn it when they are resumed. Their runs of
-`dp_fedavg` then also get the epsilons for the delta in the caption, if it has one, in all rows.
+Python reads.
 
 The checksum of a user's function in the config may change with the version of Python, since it has all of the closure,
 with the source of Python's own functions and types. In a folder of another Python, a run without differential privacy
@@ -14,7 +12,7 @@ can therefore accept it if that checksum differs and `source` does not.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -39,9 +37,7 @@ ANEW = "give --retrain-changed or retrain_changed=True, which sets the old runs 
 """How to train a method anew and lose no run."""
 
 
-def check(
-    cell: Cell, stored: Description, current: Description, *, accept: bool, hint: str = "", doubts: Sequence[str] = ()
-) -> list[str]:
+def check(cell: Cell, stored: Description, current: Description, *, accept: bool) -> list[str]:
     """Raises a `ValueError` unless a cell may continue the runs in its folder.
 
     Args:
@@ -49,14 +45,12 @@ def check(
       stored: what its folder holds, in the current format.
       current: what the cell would write.
       accept: whether the user accepts changes.
-      hint: a sentence for a refusal because of the data.
-      doubts: further ways in which the runs may differ from new ones; they need to be accepted only once.
 
     Returns:
       The changes that are accepted.
     """
     changes, old, new = differences(cell, stored, current), stored.fingerprint, current.fingerprint
-    keeps_shapes = _has_same_shapes(old, new) if old.state else all(one.startswith(names("sgd")) for one in changes)
+    keeps_shapes = _has_same_shapes(old, new)
     can_continue = keeps_shapes and not any(change.startswith(_OF_STORED_RESULTS) for change in changes)
     # No epsilon would hold for a run of two mechanisms, or with seeded noise in some of its rounds.
     has_own_noise = _by_name.rests_on(cell.declared, dp_fedavg)
@@ -65,12 +59,10 @@ def check(
     revised = _revisions.since(old.revisions, new.revisions)
     is_void = _revisions.since(old.revisions, new.revisions, lambda row: row.voids_epsilon)
     can_continue = (can_continue or not changes) and not is_void
-    further = [one for one in doubts if one not in stored.accepted]
-    listed = changes + revised + further + ([] if changes else _doubts_of_code(cell, stored, current))
+    listed = changes + revised + ([] if changes else _doubts_of_code(cell, stored, current))
     if listed and not (accept and can_continue):
-        is_of_data = any(change.startswith(("train", "test")) for change in changes)
         accepting = "To continue its runs despite the change, give --accept-changes or accept_changes=True."
-        causes = hint * is_of_data, _hint_on_python(cell, old, changes), _hint_on_secret(stored, current)
+        causes = _hint_on_python(cell, old, changes), _hint_on_secret(stored, current)
         sentences = [*causes, accepting * can_continue, f"To train it anew, {ANEW}."]
         raise ValueError(
             f"compare: {cell.label} has changed ({', '.join(listed)}) since the runs in this folder were trained. "
@@ -158,7 +150,7 @@ def _unverified_closures(cell: Cell, stored: Description, current: Description) 
     """The options that are a user's function whose checksum differs, perhaps only because Python does."""
     was, now = stored.fingerprint.source or {}, current.fingerprint.source or {}
     # One-sided entries count here: `options.get("mu")` reads `options` until that has the key, and then `options.mu`.
-    has_same_source = all(name in was and _is_same_entry(name, was[name], x) for name, x in now.items())
+    has_same_source = all(name in was and was[name] == x for name, x in now.items())
     if stored.fingerprint.is_of_this_python or cell.private is not None or not has_same_source:
         return []
     values = _identity.values_in_source(cell)
@@ -168,10 +160,7 @@ def _unverified_closures(cell: Cell, stored: Description, current: Description) 
 
 
 def _has_same_shapes(old: Fingerprint, new: Fingerprint) -> bool:
-    """Of a packed state, earlier folders know only the packing; restoring their checkpoint then checks the shapes."""
-    if old.saved:
-        return old.saved == new.saved
-    return old.state in ("", new.state) or new.saved not in ("", new.state)
+    return old.saved == new.saved
 
 
 def _of_code(cell: Cell, old: Fingerprint, new: Fingerprint) -> list[str]:
@@ -205,7 +194,7 @@ def _of_scaling(stored: Description, current: Description) -> list[str]:
 
 
 def _of_untraced(old: Fingerprint, new: Fingerprint) -> list[str]:
-    """The changes of what functions on the host read. A folder of version 0.6 has some of that only in `source`."""
+    """The changes of what functions on the host read."""
     phrases = _in_common(old.read, new.read)
     if new.program.endswith(CALLS_HOST):
         phrases += _in_common(old.source or {}, new.source or {})
@@ -241,15 +230,7 @@ def _in_common(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
         is_checksum = isinstance(was[name], str | list) or isinstance(now[name], str | list)
         return f"the value of {name}" if is_checksum else f"{name} was {was[name]}, is {now[name]}"
 
-    return [phrase(name) for name in was if name in now and not _is_same_entry(name, was[name], now[name])]
-
-
-def _is_same_entry(name: str, was: Any, now: Any) -> bool:
-    """Up to version 0.7, the defaults of a script's options were listed with those of the user's other constructors."""
-    if name == "the defaults of __init__" and isinstance(was, list):
-        current = now if isinstance(now, list) else [now]
-        return all(entry in was for entry in current)
-    return was == now
+    return [phrase(name) for name in was if name in now and was[name] != now[name]]
 
 
 def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

@@ -139,13 +139,12 @@ def read_cell(folder: Path) -> Description | None:
     try:
         whole = _files.read_json(folder / "config.json")
         if "cell" not in whole:
-            return Description(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1, begun_in=1)
+            return Description(dict(whole["config"]), Fingerprint("", "", {}, {}), format=1)
         about = whole["cell"]
         stored = Description(
             config=dict(whole["config"]),
             fingerprint=Fingerprint(**about["fingerprint"]),
             format=about["format"],
-            begun_in=about.get("begun_in", about["format"]),
             same_test=about["same_test"],
             blueprint=Blueprint(**about["blueprint"]),
             key=tuple(about["key"]),

@@ -79,7 +79,6 @@ class Description(NamedTuple):
     config: dict[str, Any]
     fingerprint: Fingerprint
     format: int = _formats.COMPARISON  # of this description
-    begun_in: int = _formats.COMPARISON  # the format in which its runs were begun
     same_test: bool = False  # as in `Clients`
     blueprint: Blueprint | None = None
     key: tuple[str, str] | None = None

@@ -60,7 +60,7 @@ def _has_other_model(stored: Description, now: Description) -> bool:
         return False
     if old.model and new.model and old.traced_with == new.traced_with and old.model != new.model:
         return True
-    return _has_lost(old.model_source or old.source or {}, new.model_source)  # up to 0.7, `source` has the model's
+    return _has_lost(old.model_source, new.model_source)
 
 
 def _name_in(description: Description, option: str) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from jfed import messages, report
-from jfed._storage import _files
+from jfed._storage import _files, migrate
 from jfed.experiment.folder import _caption, _config, _folder
 from jfed.report._cells import Plan, key_of
 from jfed.report._label_words import read_words
@@ -43,6 +43,32 @@ def move(out: Path, folders: Mapping[tuple[str, str], Path]) -> None:
         _files.move_folder(plan.folder, target / plan.folder.name)
     methods = ", ".join(dict.fromkeys(plan.method for plan in plans))
     messages.note(f"{methods} changed, and will be trained anew. The earlier runs have been moved to {target}")
+
+
+def _former(out: Path) -> list[Path]:
+    return list(filter(migrate.has_former_rules, [out, *(plan.folder for plan in _folder.read_index(out)[0])]))
+
+
+def has_former_runs(out: Path) -> bool:
+    """Whether a comparison began under rules that have since been corrected."""
+    return bool(_former(out))
+
+
+def check_rules(out: Path, *, retrains: bool) -> None:
+    """Refuses to continue such a comparison."""
+    for folder in [] if retrains else _former(out):
+        migrate.refuse_former_rules(folder, "Give --retrain-changed or retrain_changed=True, which sets its runs aside")
+
+
+def move_all(out: Path) -> None:
+    """Sets all runs of such a comparison aside, since no new one could stand beside them."""
+    with _folder.locked(out):
+        if has_former_runs(out):  # unless another job has been quicker
+            index, _ = _folder.read_index(out)
+            move(out, {key_of(plan): plan.folder for plan in index if plan.folder.exists()})
+            (out / _config.FILE).unlink(missing_ok=True)
+            (out / "cells.json").unlink(missing_ok=True)
+            migrate.renew(out)
 
 
 def _keep_config(out: Path, target: Path, labels: set[str]) -> None:

@@ -52,7 +52,7 @@ def cells(design: Design, workloads: Workloads, *, samples_peers: bool = False) 
             levels = design.levels_of(label, setting) or ()
             has_own_cohort = any(level.get("cohort") is not None for level in levels)
             is_sampled = samples_peers or has_own_cohort
-            cell = _cell(label, setting, routed, of_setting, samples_peers=is_sampled, inherits=design.inherits)
+            cell = _cell(label, setting, routed, of_setting, samples_peers=is_sampled)
             for level in levels:
                 _values.check_read(level, [cell], label)
             _values.check_filled(cell)
@@ -89,27 +89,19 @@ def _cell(
     workloads: Workloads,
     *,
     samples_peers: bool = False,
-    inherits: bool = True,
 ) -> Cell:
     """The cell of one method in one setting, with what its function inherits, and with its protections."""
     written, options = _unprotected(label, setting, routed, workloads)
     heir = _inheriting.heir_of(written, samples_peers=samples_peers)
     if heir is None:
         return planning.protected(written, options, workloads.once)
-    former = dataclasses.replace(written, inherits=False)
-    as_written = functools.partial(planning.protected, former, options, workloads.once)
     method = written.method
-    if heir.has_other_results and not inherits:
-        return as_written()
     if heir.has_other_results:  # which depend on parts of a plan that read the function's declaration
         method = _inheritance.with_declaration(method, heir.declared)
     cell = dataclasses.replace(written, method=method, declared=heir.declared)
     if heir.has_other_values:
         cell, _ = _unprotected(label, setting, routed._replace(values=routed.values | {"method": method}), workloads)
-    cell = planning.protected(cell, options, workloads.once)
-    if not (heir.has_other_results or _inheriting.changes_wrapped_round(cell)):
-        return cell
-    return dataclasses.replace(cell, as_written=as_written)
+    return planning.protected(cell, options, workloads.once)
 
 
 def _unprotected(label: str, setting: str, routed: Routed, workloads: Workloads) -> tuple[Cell, Values]:

@@ -22,7 +22,6 @@ class Design(NamedTuple):
     as_given: dict[str, Any]  # each method by its label
     listed: tuple[str, ...] = ()  # the options whose values make the labels of settings, after any label of the user's
     as_objects: Mapping[tuple[str, str], Set[str]] = {}  # by label and setting; see `_handed_on`
-    inherits: bool = True  # see `Cell.inherits`
     as_written: Values | None = None  # the shared values, if `_accumulation` has put them in other terms
 
     @property

@@ -86,7 +86,7 @@ def _build(design: Design, workloads: Workloads, place: tuple[str, str], options
     of_setting, read = _cells.with_data(design, workloads, setting)
     routed = _routing.routed(read, read.shared, label, setting)
     assert routed is not None
-    cell = _cells._cell(label, setting, routed, of_setting, inherits=design.inherits)
+    cell = _cells._cell(label, setting, routed, of_setting)
     cell.first().made()
     for name in options:
         for value in {**cell.tune, **cell.grid}.get(name, [])[1:]:

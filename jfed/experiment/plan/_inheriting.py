@@ -10,7 +10,6 @@ from jfed.core import Algorithm
 from jfed.experiment import _by_name, _inheritance
 from jfed.experiment._protections.system import System
 from jfed.experiment.cell import Cell
-from jfed.privacy import _norms
 
 
 class Heir(NamedTuple):
@@ -41,43 +40,12 @@ def heir_of(cell: Cell, *, samples_peers: bool) -> Heir | None:
 
 def warn(cell: Cell) -> None:
     """Refuses what the method of a planned cell cannot inherit."""
-    if _by_name.is_as_it_comes(cell.method) or _is_strategy(cell) or not cell.inherits:
+    if _by_name.is_as_it_comes(cell.method) or _is_strategy(cell):
         return
     algorithm, _ = _made(cell)
     if algorithm is not None:
         _check_hidden(cell, algorithm)
         _check_other_methods(cell)
-
-
-def changes_wrapped_round(cell: Cell) -> bool:
-    """Whether the results of a cell depend on what a wrapped round has inherited."""
-    algorithm, _ = _made(cell)
-    if algorithm is None or _marks.of(algorithm.round).declaration is not None:
-        return False
-    declaration = _declaration.of(algorithm)
-    if declaration.round_by != "wrapper":
-        return False
-    if _is_strategy(cell):
-        has_other_steps = declaration.steps is not None and cell.declared.steps is None
-        return has_other_steps or declaration.simulates_server or declaration.on_mesh is not None
-    counts_work = cell.clock is not None or cell.workload.counts_bits
-    return any(
-        [
-            cell.system.fleet is not None,
-            counts_work and declaration.works_more(),
-            "downlink" in cell.links and (declaration.changing is not None or not declaration.has_server),
-            any(message.when == "test" for message in declaration.messages),
-            cell._notes_training(declaration, algorithm),
-            _has_other_norm(cell, declaration),
-        ]
-    )
-
-
-def _has_other_norm(cell: Cell, declaration: _declaration.Declaration) -> bool:
-    """Whether the default clipping norm of a budget allows for the server of this method."""
-    if cell.private is None or cell.private.budget.clip is not None:
-        return False
-    return bool(_norms.gain(declaration.parts.server, cell.rounds) != 1)
 
 
 def _is_strategy(cell: Cell) -> bool:

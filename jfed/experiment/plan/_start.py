@@ -13,7 +13,6 @@ import numpy as np
 from jfed import _unread, messages, tree
 from jfed._storage import _files
 from jfed.core import Population, Tree
-from jfed.data._label_owners import ON_FORMER_DRAW
 from jfed.experiment import _described, kept
 from jfed.experiment._workloads import server_data
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -158,7 +157,7 @@ def check(cell: Cell, config: Mapping[str, Any], seeds: Sequence[int]) -> None:
     if clients.are_streams:
         raise _leak("test on as they arrive", "Start from a model that was trained only on earlier examples")
     holds_out = isinstance(clients.validation, float) and (cell.tune or clients.validate)
-    is_redrawn = origin.former_classes != (ON_FORMER_DRAW.get() is not None) and _may_draw_classes(cell)
+    is_redrawn = origin.former_classes and _may_draw_classes(cell)
     if is_redrawn and (holds_out or isinstance(clients.test, float)):
         raise _leak(
             "hold out, since partition.classes has changed since jfed 0.7",

@@ -27,7 +27,6 @@ from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Tree
 from jfed.data.source import Source
 from jfed.experiment._by_name import Values
-from jfed.experiment._released import _format1
 from jfed.experiment._workloads.seen import Run
 from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _changes, _folder
@@ -35,7 +34,7 @@ from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.experiment.training._beginning import with_own_memory
 from jfed.experiment.training._training import Goal, start_of
 from jfed.models._inner.methods import TracedVariable
-from jfed.report._cells import TUNING_CURVES, final_summary, seed_folder
+from jfed.report._cells import TUNING_CURVES, final_summary
 from jfed.report._folder import _plain
 from jfed.report._numbers import best_index, diverged, logarithm, reached
 from jfed.report.comparison import Grid, read_grid
@@ -57,11 +56,6 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
             report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best)
             advance(1)
         _processes.of_first(None)  # which has written the files by then
-    if not (run.folder / "tuning.json").exists():
-        ran = [row["round"] for row in report.rows(seed_folder(run.folder, 0))[-1:] if not cell.stop]
-        is_done = (seed_folder(run.folder, 0) / "summary.json").exists()
-        rounds = ran[0] if ran and is_done else cell.rounds
-        report.save(run, tuning={"rounds": rounds, "order": _format1.order(goal.metric).__name__})
     tuning = _files.read_json(run.folder / "tuning.json")
     if tuning["order"] != order:
         raise ValueError(

@@ -13,8 +13,8 @@ import numpy as np
 from jfed import messages, report
 from jfed._distributed import _processes
 from jfed._storage import _files, _formats
-from jfed.experiment import _by_name, _released
-from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _revisions, _set_aside
+from jfed.experiment import _by_name
+from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _set_aside
 from jfed.experiment.training._tasks import Call, Task
 from jfed.experiment.training._training import Goal
 from jfed.report import _captions, _caveats, _doubts
@@ -112,14 +112,10 @@ def set_aside(out: Path, tasks: Mapping[int, Task], goal: Goal) -> list[int]:
 
 def _has_changed(task: Task, folder: Path, goal: Goal) -> bool:
     stored = _folder.read_cell(folder)
-    if stored is None or stored.config == {"migrated": True}:
+    if stored is None:
         return False
-    stored, unverified = _released.translated(stored, task.description, task.cell, task.former)
     stored = stored._replace(config=_as_run(stored.config, task, folder))
     is_tuned_otherwise = bool(task.cell.tune and _changes.other_order(folder, goal.order))
-    doubts = [*task.faults, *_released.unverified(task.cell, stored, unverified)]
-    if doubts or not task.cell.inherits:  # also if the user has once accepted that
-        return True
     return is_tuned_otherwise or _changes.has_changed(task.cell, stored, task.description)
 
 
@@ -131,9 +127,8 @@ def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
         stored = _folder.read_cell(plan.folder) if plan.method == task.cell.label and is_part else None
         if stored is None or key_of(plan) in named:
             continue
-        stored, unverified = _released.translated(stored, task.description, task.cell, task.former)
         is_alike = (stored.same_test, stored.config.get("rounds")) == (task.description.same_test, task.cell.rounds)
-        if is_alike and not unverified and not _changes.differences(task.cell, stored, task.description):
+        if is_alike and not _changes.differences(task.cell, stored, task.description):
             return plan
     return None
 
@@ -141,19 +136,14 @@ def _same_cell(call: Call, place: int, index: Sequence[Plan]) -> Plan | None:
 def _verified(task: Task, folder: Path, accept: bool) -> Task:
     """The task with what its folder is to hold, once it is known that it continues the runs there."""
     stored, now = _folder.read_cell(folder), task.description
-    if stored is None or stored.config == {"migrated": True}:
+    if stored is None:
         return task
-    hint, doubts = _released.other_readings(stored, task.cell), []
-    stored, names = _released.translated(stored, now, task.cell, task.former)
+    doubts = []
     stored = stored._replace(config=_as_run(stored.config, task, folder))
-    unverified = [*task.faults, *_released.unverified(task.cell, stored, names)]
-    changes = _changes.check(task.cell, stored, now, accept=accept, hint=hint, doubts=unverified)
+    changes = _changes.check(task.cell, stored, now, accept=accept)
     old, fingerprint = stored.fingerprint, now.fingerprint
     if not changes:
         fingerprint = fingerprint._replace(read=fingerprint.read | old.read, revisions=old.revisions)
-    elif _revisions.STAGES not in old.revisions:  # its runs still lack the lists of that stage
-        revisions = {name: x for name, x in fingerprint.revisions.items() if name != _revisions.STAGES}
-        fingerprint = fingerprint._replace(revisions=revisions)
     fingerprint = fingerprint._replace(clients=old.clients | fingerprint.clients)
     now = now._replace(fingerprint=fingerprint, accepted=(*stored.accepted, *changes))
     facts = task.facts | ({"accepted": ", ".join(now.accepted)} if now.accepted else {})

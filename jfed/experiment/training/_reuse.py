@@ -14,10 +14,10 @@ from typing import Any
 
 from jfed import messages, report
 from jfed._distributed import _processes
-from jfed._storage import _files, _formats
+from jfed._storage import _files, migrate
 from jfed.experiment import _by_name, kept
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _changes, _folder, _identity, _set_aside
+from jfed.experiment.folder import _changes, _folder, _identity, _revisions, _set_aside
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.options import OPTIONS
 from jfed.experiment.training import _grids, _stopping, _tasks, _training
@@ -25,7 +25,7 @@ from jfed.experiment.training._tasks import Task
 from jfed.experiment.training._training import Goal
 from jfed.report import _caveats, _doubts
 from jfed.report._cells import TUNING_CURVES, seed_folder
-from jfed.report._folder import _plain, files_of_seed, has_former_defaults
+from jfed.report._folder import _plain, files_of_seed
 
 _OF_TUNING = (f"{TUNING_CURVES}.json", "tuning.json", "tuned.json")  # the last says that the others are there
 _NOT_COPIED = ("trackers.json", "tensorboard", _doubts.FILE, "summary.json")
@@ -56,7 +56,7 @@ class Finished:
         if run.folder not in self._equal:
             self._equal[run.folder] = [folder for folder, stored in self._cells if _is_equal(task, stored, self._goal)]
         for source in self._equal[run.folder]:
-            if source == run.folder or has_former_defaults(source) != has_former_defaults(run.folder):
+            if source == run.folder or migrate.has_former_rules(source):
                 continue
             if not self._shares_tuning(source, run.folder, task.cell):
                 continue
@@ -130,7 +130,7 @@ def _comparisons_in(folders: Sequence[Path]) -> Iterator[Path]:
 def _is_equal(task: Task, stored: Description, goal: Goal) -> bool:
     """Whether the runs of a folder are those that a task would train. Any doubt counts as a difference."""
     cell, own = task.cell, task.description
-    if stored.begun_in != _formats.COMPARISON or own.begun_in != _formats.COMPARISON or stored.accepted:
+    if stored.accepted:
         return False
     differing = {name for name in {*stored.config, *own.config} if _entry(stored, name) != _entry(own, name)}
     differing -= _changes.switched_off(cell, stored.config, own.config)
@@ -139,14 +139,12 @@ def _is_equal(task: Task, stored: Description, goal: Goal) -> bool:
     draws_tests = isinstance(cell.clients.test, float) or "hold_out" in stored.config
     if draws_tests and stored.same_test != own.same_test:
         return False
-    if stored.may_have_former_classes != own.former_classes and not cell.clients.are_by_function:
-        return False  # the clients of a function have checksums instead
     if _plain(stored.blueprint, "blueprint") != _plain(own.blueprint, "blueprint"):
         return False
     if differing and not _identity.is_all_by_name(cell):
         own = _tasks.description_of(_spelled_like(cell, stored, differing), task, goal)
     was, now = stored.fingerprint, own.fingerprint
-    if was.revisions != now.revisions or was.clients.get("0") != now.clients.get("0"):
+    if _revisions.since(was.revisions, now.revisions) or was.clients.get("0") != now.clients.get("0"):
         return False
     if _identity.is_all_by_name(cell):
         return True

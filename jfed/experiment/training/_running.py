@@ -12,7 +12,6 @@ from jax.sharding import Mesh
 from jfed import _machine, _sizes, _stopwatch, mesh, messages, report
 from jfed._distributed import _processes
 from jfed._training import _whole_batches
-from jfed.experiment import _released
 from jfed.experiment.folder import _facts, _folder, _logs
 from jfed.experiment.training import _grids, _keeping, _reuse, _seeds, _training
 from jfed.experiment.training._beginning import in_folder
@@ -75,8 +74,7 @@ def _run(whole: report.Run, call: Call, plans: list[Plan], runs: Mapping[int, re
 def _on_free_devices(call: Call, runs: Mapping[int, report.Run]) -> None:
     """Trains the small runs of all cells, each on the next accelerator that is free."""
     tasks = {place: call.tasks[place] for place in runs}
-    tasks = {place: task for place, task in tasks.items() if not (task.cell.tune or task.cell.grid or task.former)}
-    tasks = {place: task for place, task in tasks.items() if task.description.begun_in > _released.LAST_FORMAT}
+    tasks = {place: task for place, task in tasks.items() if not (task.cell.tune or task.cell.grid)}
     if len(tasks) < 2 or not _machine.on_accelerator() or _processes.device_count() == 1:
         return
     for spread in dict.fromkeys(task.spread for task in tasks.values()):  # a thread has one at a time
@@ -144,8 +142,6 @@ def _trained(run: report.Run, task: Task, plan: Plan, call: Call, title: str, *,
         plan = plan._replace(facts=plan.facts | _facts.tuned_with(cell, rounds))
         cell = cell.with_values(best)
     if not cell.grid:
-        if task.description.begun_in <= _released.LAST_FORMAT:
-            _released.restate_epsilons(run.folder, cell)
         finished = [
             _training.train(run, cell, task.traced, seeds, call.goal, title, all_seeds=count, wait=wait)
             for count, seeds in _seeds.by_program(run.folder, task.seeds, call.seeds).items()

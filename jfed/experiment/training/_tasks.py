@@ -8,14 +8,11 @@ from typing import Any, NamedTuple
 from jfed import _machine, _origins, _sizes, _stopwatch, messages, report
 from jfed._distributed import _processes
 from jfed._programs._fixed import Fixed
-from jfed._storage import _formats
 from jfed._training import _effects
-from jfed.data._label_owners import ON_FORMER_DRAW
-from jfed.experiment import _released
 from jfed.experiment._protections import secret
 from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment.cell import Cell
-from jfed.experiment.folder import _facts, _folder, _identity, _model, _revisions, _user_code
+from jfed.experiment.folder import _facts, _folder, _identity, _model, _user_code
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities, _start
 from jfed.experiment.training import _checks, _sharing
@@ -36,10 +33,8 @@ class Task(NamedTuple):
     traced: _checks.Traced
     fixed: Fixed
     doubts: list[messages.Doubt]  # that its checks have raised
-    former: _released.Former | None  # if the folder has cells of an earlier release
     spread: _sizes.Spread | None = None  # of seed 0, for which an accelerator compiles all seeds
     events: Sequence[_effects.Event] = ()  # of its checks, from which caveats follow
-    faults: Sequence[str] = ()  # which it keeps, since an earlier release has begun its runs so
 
 
 class Call(NamedTuple):
@@ -73,28 +68,21 @@ def tasks(
     others = [_folder.read_cell(plan.folder) for plan in index]
     same_test = any(stored.same_test for stored in others if stored is not None)
     folder_of = {place: folders[place] if folders else None for place in chosen}
-    begun, doubts, faults = {}, {}, {place: list[str]() for place in chosen}
+    begun, doubts = {}, {}
     for place in chosen:
         with messages.collected() as doubts[place]:
             _ambiguities.check(cells[place], shared)
-            begun[place] = _begun(cells[place], folder_of[place], same_test, faults[place])
-    others += [stored for _, stored in begun.values()]
-    has_released = any(stored is not None and stored.format <= _released.LAST_FORMAT for stored in others)
+            begun[place] = _begun(cells[place], folder_of[place], same_test)
     # Before any cell is traced: a function may change what it holds when it is called, as optax's cosine schedule does.
     configs = {place: _identity.config(cell, goal.metric, goal.last) for place, (cell, _) in begun.items()}
     code = {place: _identity.code_of(cell) for place, (cell, _) in begun.items()}
-    former = {
-        place: _released.former(cell, goal.metric, goal.last) for place, (cell, _) in begun.items() if has_released
-    }
     checked: dict[int, Task] = {}
     fixed = dict(zip(chosen, _sharing.shared_traces([cell for cell, _ in begun.values()]), strict=True))
     with report.progress(max(len(chosen), 1), "checking", unit="cells", writer=len(chosen) > _FEW) as advance:
         for place, seeds in chosen.items():
             task = _task(*begun[place], configs[place], code[place], fixed[place], seeds, goal)
             task = task if len(checked) < _MANY else without_programs(task)
-            checked[place] = task._replace(
-                doubts=doubts[place] + task.doubts, former=former.get(place), faults=faults[place]
-            )
+            checked[place] = task._replace(doubts=doubts[place] + task.doubts)
             advance()
     return checked
 
@@ -109,14 +97,12 @@ def without_programs(task: Task) -> Task:
     return task._replace(traced=dataclasses.replace(task.traced, parts=None))
 
 
-def _begun(cell: Cell, folder: Path | None, same_test: bool, faults: list[str]) -> tuple[Cell, Description | None]:
+def _begun(cell: Cell, folder: Path | None, same_test: bool) -> tuple[Cell, Description | None]:
     """A cell as it continues the runs in its folder, and what that folder holds."""
     stored = None if folder is None else _folder.read_cell(folder)
     if folder is None or stored is None:
         return _with_same_test(cell, same_test or cell.clients.same_test), None
-    cell = _released.with_stored_wrappers(cell, stored)
-    cell = _continued(_released.with_stored_lists(cell, stored, faults), stored)
-    return _released.with_stored_defaults(_released.as_begun(cell, stored, faults), folder, faults), stored
+    return _continued(cell, stored), stored
 
 
 def _continued(cell: Cell, stored: Description) -> Cell:
@@ -155,8 +141,6 @@ def _task(
                 traced = _checks.traced(cell, goal.metric, goal.last)
         with _effects.heard_by(events.append):
             _start.check(cell, config, seeds)
-            if stored is not None and _revisions.has_seen_held_out(stored.fingerprint.revisions, cell):
-                _effects.caveat("an earlier version has given it examples on which it is tested or validated")
     if traced.protections[SEEDED]:  # which only its trace shows
         was_secret = stored is not None and stored.config.get("secret") is True
         cell = secret.for_kept_model(cell, goal.keep_models, was_secret=was_secret)
@@ -168,14 +152,13 @@ def _task(
         fingerprint=_identity.fingerprint(
             cell, code, called, traced.program, traced.state, {0, *seeds}, traced.untraced
         )._replace(saved=traced.saved, model=traced.model, model_source=_model.source(cell)),
-        begun_in=_formats.COMPARISON if stored is None else stored.begun_in,
         same_test=cell.clients.same_test,
         blueprint=cell.blueprint,
         key=(cell.label, cell.setting),
-        former_classes=ON_FORMER_DRAW.get() is not None,
+        former_classes=False,
     )
     traced = dataclasses.replace(traced, untraced=())  # which would keep its programs alive
     doubts += messages.doubts_of((cell.clients.train, cell.clients.test))
     events = [event for event in events if event.kind != "acted" or not traced.program.endswith(_identity.IN_PYTHON)]
     facts = _facts.facts(cell, traced)
-    return Task(cell, seeds, now, facts, traced, fixed, doubts, former=None, spread=spread, events=events)
+    return Task(cell, seeds, now, facts, traced, fixed, doubts, spread=spread, events=events)

@@ -1,7 +1,7 @@
 """Asynchronous training with a parameter server: simulated, or as real processes.
 
 asynchronous              each round is a gradient that arrives, on a simulated clock
-run_server, run_worker    the same in processes of their own; `serve` and `work` in earlier programs
+run_server, run_worker    the same in processes of their own
 simulated, recorded       arrivals of gradients: drawn from workers' speeds, or replayed from a `Trace`
 scale_by_age, delay_compensation, adaptive_delay_compensation    corrections of stale gradients
 """

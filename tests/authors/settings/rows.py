@@ -100,7 +100,7 @@ def _partition(function, source, case, rows, clients, *, wrong=None, differs="",
 
 
 def _classes(clients, k, classes=10, rows=2000):
-    options = {"classes": classes, "classes_per_client": k, "wrong": {"as_in_0_7": True}}
+    options = {"classes": classes, "classes_per_client": k, "wrong": {"classes_per_client": k - 1 or 2}}
     return _partition(partition.classes, NIID_BENCH, f"{k} of {classes} classes", rows, clients, **options)
 
 
