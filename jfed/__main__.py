@@ -85,13 +85,13 @@ def main(arguments: list[str] | None = None) -> int:
         _help.end_if_asked(options)
     if name in _COMMANDS:
         is_long = name == "compare"
-        atexit.register(gc.freeze)  # else Python searches the objects of all libraries for garbage as it ends
         with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
             from jfed._distributed import _sigterm
 
             command = pkgutil.resolve_name(f"jfed.experiment.{_COMMANDS[name]}")
             if is_process:
                 _sigterm.in_a_command()
+                atexit.register(_keep_garbage)
             return command(options) or 0
     name = name.removesuffix(".py").replace("-", "_")
     if name not in scripts:
@@ -103,6 +103,12 @@ def main(arguments: list[str] | None = None) -> int:
     with _status_line.ticking():
         runpy.run_path(str(scripts[name]), run_name="__main__")
     return 0
+
+
+def _keep_garbage() -> None:
+    """Spares an ending process the search for garbage in all libraries. Triton would report its objects as leaks."""
+    if "triton" not in sys.modules:
+        gc.freeze()
 
 
 def _scripts() -> dict[str, Path]:

@@ -187,6 +187,7 @@ class Shared(NamedTuple):
       epoch: [] int32, passes that the client has completed in this round; local training gives it to DP-SGD.
       trains: by path, where a parameter is trained in this step, so that DP-SGD clips only that; by default everywhere.
         `local.gradients.training_only` sets it.
+      machine_keys: on a real machine the round's public key and a secret of that machine; None in a simulation.
     """
 
     params: Tree
@@ -199,6 +200,7 @@ class Shared(NamedTuple):
     at_server: bool | None = None
     epoch: jax.Array | None = None
     trains: dict[str, Any] | None = None
+    machine_keys: Any = None
 
 
 class ClientWork(NamedTuple):

@@ -8,7 +8,6 @@ import os
 import sys
 import tempfile
 import time
-from importlib import metadata
 from pathlib import Path
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -24,8 +23,6 @@ else:
         " --xla_llvm_disable_expensive_passes=true"
         " --xla_cpu_parallel_codegen_split_count=1"  # the other cores run other tests
     )
-if tuple(map(int, metadata.version("jaxlib").split(".")[:2])) < (0, 11):  # these have a second, quicker code generator
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 os.environ.setdefault("JAX_ENABLE_COMPILATION_CACHE", "false")  # writing takes longer than a run gains
 os.environ.setdefault("JFED_CACHE_MB", "0")
 os.environ["JFED_STRICT"] = "1"

@@ -46,8 +46,10 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     ],
     "helpers/diloco_methods.py": ["parallel/seldom eight_devices_train"],
     "peer_methods.py": ["gossip/common"],
+    "test_process.py": ["process"],
     "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
-    "released/": [
+    "test_released_manual.py": ["released_manual"],
+    "test_released.py": [
         "released finished_runs[two_seeds finished_runs[objects finished_runs[subroutine set_aside_whole",
         "python_versions",
     ],

@@ -159,7 +159,7 @@ CONTEXTS = {
     "_user_code/_purity/__init__.py": 1,
     "_validate.py": 2,
     "algorithms/_builder/_indices.py": 1,
-    "experiment/_described.py": 2,
+    "experiment/_described.py": 1,
     "experiment/_spelling.py": 1,
     "experiment/script.py": 1,
     "local/_terms.py": 1,
@@ -188,6 +188,16 @@ def test_there_is_no_new_context_variable():
         return sum(bool(re.search(r"\b(ContextVar|make_user_context|threading\.local)\b", call)) for call in calls)
 
     assert {path.relative_to(HOUSE).as_posix(): count(path) for path in FILES if count(path)} == CONTEXTS
+
+
+def test_only_messages_and_errors_read_the_frames_of_callers():
+    reads_frames = re.compile(r"_getframe|_current_frames|f_locals|inspect\.(stack|currentframe)")
+    found = {path.relative_to(HOUSE).as_posix() for path in FILES if reads_frames.search(path.read_text())}
+    assert found == {
+        *("messages.py", "_status_line.py", "_training/_callers.py", "_training/_declaration.py", "run/_quiet.py"),
+        *("run/debugging.py", "models/_from_torch/recording.py"),
+        *("_user_code/_purity/__init__.py", "_user_code/_purity/_snapshot.py"),
+    }
 
 
 def test_the_lower_floors_need_only_jax_optax_numpy_and_scipy():

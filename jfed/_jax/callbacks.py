@@ -13,7 +13,8 @@ from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from jfed._jax import compatibility
-from jfed.core import Tree
+
+type Tree = Any
 
 
 def once(callback: Callable[..., Tree], shapes: Tree, *arguments: Tree) -> Tree:

@@ -6,7 +6,7 @@ must share, such as a rotation, take `public(shared)`. In a simulation both are 
 """
 
 import os
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -23,28 +23,6 @@ class Keys(NamedTuple):
 
     public: jax.Array
     secret: jax.Array
-
-
-class Deployed(Shared):
-    """A `Shared` on a real machine. Its `keys` are no field, which would break code that unpacks a `Shared`."""
-
-    keys: Keys
-
-    def _replace(self, **changes: Any) -> Self:
-        changed = super()._replace(**changes)
-        changed.keys = self.keys
-        return changed
-
-
-def _with_keys(fields: tuple, keys: Keys) -> Deployed:
-    shared = Deployed(*fields)
-    shared.keys = keys
-    return shared
-
-
-jax.tree_util.register_pytree_node(
-    Deployed, lambda shared: ((Shared(*shared), shared.keys), None), lambda _, parts: _with_keys(*parts)
-)
 
 
 class SecretNoise(NamedTuple):
@@ -65,19 +43,19 @@ def as_key(words: jax.Array) -> jax.Array:
 
 def deployed(shared: Shared, secret: jax.Array | None) -> Shared:
     """The same inputs with a machine's secret as their key; unchanged without one."""
-    return shared if secret is None else _with_keys(shared._replace(key=secret), Keys(shared.key, secret))
+    return shared if secret is None else shared._replace(key=secret, machine_keys=Keys(shared.key, secret))
 
 
 def public(shared: Shared) -> jax.Array:
     """The key that all machines have."""
-    return shared.keys.public if isinstance(shared, Deployed) else shared.key
+    return shared.key if shared.machine_keys is None else shared.machine_keys.public
 
 
 def for_summation(summed_as: Summation, shared: Shared) -> Shared:
     """The inputs of a summation, whose key is the machine's secret if it declares noise."""
-    if not isinstance(shared, Deployed):
+    if shared.machine_keys is None:
         return shared
-    return shared._replace(key=shared.keys.secret if summed_as.apart else shared.keys.public)
+    return shared._replace(key=shared.machine_keys.secret if summed_as.apart else shared.machine_keys.public)
 
 
 def lent(state: Tree, secret: jax.Array) -> Tree:

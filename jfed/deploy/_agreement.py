@@ -7,18 +7,18 @@ Declared values hold on any, and have names.
 from jfed.deploy import _declared
 from jfed.deploy._declared import METHOD, MODEL, OF_CLIENTS
 from jfed.deploy._notes import Offer
-from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Own
+from jfed.deploy._works import MASKED, NOISE, SETTINGS, SHAPES, Asked
 
 _CURE = "Build the same method and model on the server and on this node"
 
 
-def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Own:
+def own_work(works: dict[str, Asked], work: str, offer: Offer | None, who: str, *, check_model: bool) -> Asked:
     """A node's work for that of a server, whose name differs if they have other versions or kinds of device.
 
     Args:
       works: those of the node, by name.
       work: the server's name.
-      offer: None from a server of an earlier version, or a transport that drops it.
+      offer: None from a transport that drops it.
       who: the node, for messages.
       check_model: False lets the values of the model differ.
 
@@ -62,7 +62,7 @@ def own_work(works: dict[str, Own], work: str, offer: Offer | None, who: str, *,
     return own
 
 
-def _difference(offer: Offer | None, own: Own, *, values: tuple[str, ...], parts: tuple[str, ...]) -> str:
+def _difference(offer: Offer | None, own: Asked, *, values: tuple[str, ...], parts: tuple[str, ...]) -> str:
     if offer is None:
         return ""
     named = _declared.difference(offer.declared, own.declared, values=values, parts=parts)

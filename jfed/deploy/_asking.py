@@ -12,7 +12,7 @@ from jfed import messages
 from jfed._distributed._transport import most_bytes
 from jfed._training import _columns
 from jfed.deploy import _notes, _works
-from jfed.deploy._request import Request, bounded, misfit
+from jfed.deploy._request import Request, misfit
 from jfed.deploy._works import tell
 
 Answers = dict[int, Sequence[np.ndarray]]
@@ -108,7 +108,9 @@ class Asker:
         if not requests:
             return {}
         limit, began = most_bytes(like) + _notes.REPORT_BYTES, time.monotonic()
-        answers = self._nodes.exchange({i: bounded(one, limit) for i, one in requests.items()}, self._timeout)
+        answers = self._nodes.exchange(
+            {i: one._replace(answer_bytes=limit) for i, one in requests.items()}, self._timeout
+        )
         good: Answers = {}
         for client, answer in answers.items():
             has_report = client in requests and requests[client].offer and len(answer) == len(like) + 1

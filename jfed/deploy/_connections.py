@@ -154,7 +154,7 @@ class Processes:
         return listed([client], self.names)
 
     def _post(self, line: _transport.Line, request: Request) -> None:
-        line.limit = request._answer_bytes
+        line.limit = request.answer_bytes
         line.post(_transport.REQUEST, *_wire.message_of(request))
 
     def _ask(

@@ -46,10 +46,10 @@ class Exchanges:
         method = remote.method
         has_state = method.memory is not None or "uplink" in method.options or isinstance(method.work, KeepingWork)
         self.first = _stored({}) if has_state or terms.updates is not None else []
-        self._works: dict[tuple, tuple[_works.Own, Tree]] = {}  # each with the first state of its uplink
+        self._works: dict[tuple, tuple[_works.Asked, Tree]] = {}  # each with the first state of its uplink
         self._lock = threading.Lock()
 
-    def work(self, exchange: str, node: Any, examples: Tree) -> _works.Own:
+    def work(self, exchange: str, node: Any, examples: Tree) -> _works.Asked:
         """The work that a server has described to a node; a `ValueError` says why the node refuses it."""
         with self._lock:
             memory = self._first_memory(node.client)
@@ -63,7 +63,7 @@ class Exchanges:
         self._terms.check_noise(who_is(node), node.rows, [one])
         return one
 
-    def part_of(self, state: list[np.ndarray], one: _works.Own, offer: Offer, client: int) -> list[np.ndarray]:
+    def part_of(self, state: list[np.ndarray], one: _works.Asked, offer: Offer, client: int) -> list[np.ndarray]:
         """The arrays that a work remembers, from the whole client state."""
         stored = _entries(state)
         first_uplink = next(first for own, first in self._works.values() if own is one)
@@ -71,7 +71,7 @@ class Exchanges:
         uplink = stored[_name(offer)] if _name(offer) in stored else _plain(first_uplink)
         return [*memory, *uplink]
 
-    def with_part(self, state: list[np.ndarray], one: _works.Own, offer: Offer, part: list) -> list[np.ndarray]:
+    def with_part(self, state: list[np.ndarray], one: _works.Asked, offer: Offer, part: list) -> list[np.ndarray]:
         """The whole client state after a work."""
         count = len(jax.tree.leaves(one.remembered["memory"]))
         return _stored(_entries(state) | {"memory": part[:count], _name(offer): part[count:]}) if state else []
@@ -84,8 +84,8 @@ class Exchanges:
     def _first_memory(self, client: int) -> Tree:
         return self._remote.method.memory_of(self._params, {}, client)
 
-    def _traced(self, exchange: str, who: str, memory: Tree, examples: Tree) -> tuple[_works.Own, Tree]:
-        found = list[_works.Own]()
+    def _traced(self, exchange: str, who: str, memory: Tree, examples: Tree) -> tuple[_works.Asked, Tree]:
+        found = list[_works.Asked]()
 
         def look(work: ClientWork, shared: Shared, clients: Cohort) -> tuple[Tree, Tree]:
             found.append(_works.own_work(work, shared, clients))

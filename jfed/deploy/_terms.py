@@ -52,7 +52,7 @@ class Terms(NamedTuple):
             return self
         return of(self.fewest or None, mechanism, simulated_noise=False)._replace(is_derived=True)
 
-    def check_method(self, works: Iterable[_works.Own]) -> None:
+    def check_method(self, works: Iterable[_works.Asked]) -> None:
         """Refuses a method in which the node would send something without the protection that it demands."""
         for one in works:
             if self.fewest and not _works.is_masked(one.client):
@@ -70,7 +70,7 @@ class Terms(NamedTuple):
                     "and uplink of privacy.mechanism."
                 )
 
-    def check_noise(self, who: str, rows: int, works: Iterable[_works.Own]) -> None:
+    def check_noise(self, who: str, rows: int, works: Iterable[_works.Asked]) -> None:
         """Refuses a method with less noise than the node's mechanism has for so many rows."""
         if self.mechanism is None:
             return
@@ -111,7 +111,7 @@ class Terms(NamedTuple):
             )
         return Spent(updates, request.round, self.updates)
 
-    def cost_of(self, who: str, rows: int, one: _works.Own, arrays: Sequence, times: int, *, in_python: bool) -> int:
+    def cost_of(self, who: str, rows: int, one: _works.Asked, arrays: Sequence, times: int, *, in_python: bool) -> int:
         """The updates of the budget that a request costs; more than one is refused, unless a round in Python asks."""
         _, start, size, steps, *_ = arrays[len(jax.tree.leaves(one.shared)) :]
         if size > rows:
@@ -154,7 +154,7 @@ def who_is(node: Any) -> str:
     return f"node {name if isinstance(name, str) else node.client}"
 
 
-def _other_batches(one: _works.Own, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:
+def _other_batches(one: _works.Asked, work: ClientWork, calibrated: _declared.Declared, rows: int) -> str:
     """Says how the steps of a method's DP-SGD spend more than those of a mechanism's work, if they do."""
     if one.work.steps(np.int32(rows)) > work.steps(np.int32(rows)):
         return "takes more local steps"

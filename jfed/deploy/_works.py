@@ -42,7 +42,7 @@ SHAPES, _VERSIONS, SETTINGS = 6, 4, 6
 """Characters of a work's name that tell shapes, versions and settings apart."""
 
 NOISE = {True: "y", False: "n"}
-"""The first character for versions says whether clients add noise; version 0.6 has a hexadecimal digit there."""
+"""The first character for versions says whether clients add noise."""
 
 _LAYERS = 3
 """The version of the operations by which jfed's layers compute; a release that changes them must raise it."""
@@ -60,29 +60,19 @@ class Asked(NamedTuple):
     reply: Tree
     name: str  # tells works of different shapes or settings apart, alike in every process
     frozen: _frozen.Frozen = _frozen.Frozen([], [])
+    # Only a node knows these of its own work:
+    declared: Any = None  # the `_declared.Declared` values of its method
+    remembered: Tree = ()  # the shapes of the part of a client's state that the node keeps
+    programs: Any = None  # compiled for it, by the shapes of a node's examples
 
 
-class Own(Asked):
-    """A node's own work; `Asked` is released, so it cannot gain a field.
-
-    Attributes:
-      declared: the values of its method.
-      remembered: the shapes of the part of a client's state that the node keeps.
-      programs: compiled for it, by the shapes of a node's examples.
-    """
-
-    declared: _declared.Declared
-    remembered: Tree
-    programs: dict[tuple, Any]
-
-
-def own_work(work: ClientWork, shared: Shared, cohort: Cohort) -> Own:
+def own_work(work: ClientWork, shared: Shared, cohort: Cohort) -> Asked:
     """Describes what a node's client map is given."""
-    one = Own(*asked(*delivered(work, shared, cohort)))
-    one.declared, one.programs = declared_by(work), {}
     kept = {} if work.send is None else {name: cohort.state[name] for name in KEPT}
-    one.remembered = jax.eval_shape(lambda: jax.tree.map(lambda x: x[0], kept))
-    return one
+    remembered = jax.eval_shape(lambda: jax.tree.map(lambda x: x[0], kept))
+    return asked(*delivered(work, shared, cohort))._replace(
+        declared=declared_by(work), remembered=remembered, programs={}
+    )
 
 
 class Summand(NamedTuple):
@@ -121,14 +111,14 @@ def noises(work: ClientWork, client: Cohort, remembered: Tree = ()) -> set[str]:
 
 def built(
     make: Make, params: Tree, examples: Tree, client: int, rows: int, size: tuple[int, ...] = ()
-) -> tuple[dict[str, Own], list, Any]:
+) -> tuple[dict[str, Asked], list, Any]:
     """A method's works and the first values of a client's memory, found by a round without training.
 
     The codes of a secure sum depend on the `size` of the server's cohort: its slots, and how many of them can count.
     With it, the round is only traced, and gives no first values. A round in Python shows its works only as it
     runs, so its `Remote` is the third result, and else None.
     """
-    works, memory = dict[str, Own](), list[np.ndarray]()
+    works, memory = dict[str, Asked](), list[np.ndarray]()
 
     def look(work: ClientWork, shared: Shared, cohort: Cohort) -> tuple[Tree, Tree]:
         one = own_work(work, shared, cohort)

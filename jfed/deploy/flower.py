@@ -41,7 +41,7 @@ from jfed.deploy import _works, processes
 from jfed.deploy.node import Node, Request, tell
 
 _MEMORY = "jfed memory"
-_SETTINGS = ("work", "number", "used", "frozen", "offer")  # of a request; earlier versions lack the last two
+_SETTINGS = ("work", "number", "used", "frozen", "offer")  # of a request
 _AWAY = (3, 4, 5, 8)
 """Flower's codes of errors for a request or reply that expired, a node that is offline, and an app that was killed."""
 _PAUSE = 1.0  # seconds between two looks for replies
@@ -80,7 +80,7 @@ def client_app(node_of: Callable[[Any], Node], *, memory: str | os.PathLike | No
         elif _MEMORY in context.state:
             node.memory = _listed(context.state[_MEMORY])
         settings = message.content["request"]
-        given = {name: settings[name] for name in _SETTINGS if name in settings}
+        given = {name: settings[name] for name in _SETTINGS}
         with _unquoted(but=ValueError):  # which is a refusal, as on any transport
             sent = node.answer(Request("", _listed(message.content["arrays"]), 0, 0)._replace(**given))
         if file is None:

@@ -130,7 +130,7 @@ class Node:
         self._first = self._first if self._in_python is None else self._in_python.first
         self._build = functools.partial(_works.built, make, shapes(params), shapes(self._examples), client, self.rows)
         self._terms.check_method(self._works.values())
-        self._by_size: dict[tuple[int, ...], dict[str, _works.Own]] = {(): self._works}  # see `_works.built`
+        self._by_size: dict[tuple[int, ...], dict[str, _works.Asked]] = {(): self._works}  # see `_works.built`
         needed = [most_bytes(_works.arrays_of((one.shared, one.client))) for one in self._works.values()]
         unknown = UNKNOWN_BYTES + _MODELS * most_bytes(_works.arrays_of(params))
         self.request_bytes = _ROOM + max(needed, default=unknown)
@@ -263,7 +263,7 @@ class Node:
         self._memory, self._waiting = memory, _Waiting(member, after, of_round)
         return member.advertised, is_private
 
-    def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Own:
+    def _work_for(self, request: Request, offer: _notes.Offer | None, size: tuple[int, ...]) -> _works.Asked:
         """This node's own work of the name that a request has."""
         if offer and (difference := _columns.difference(offer.columns, self._columns, ("there", "here"))):
             raise ValueError(
@@ -276,7 +276,7 @@ class Node:
             self._accept(one, request.frozen)
         return one
 
-    def _own_works(self, offer: _notes.Offer | None, size: tuple[int, ...]) -> dict[str, _works.Own]:
+    def _own_works(self, offer: _notes.Offer | None, size: tuple[int, ...]) -> dict[str, _works.Asked]:
         """Those that a request may ask for, by name."""
         exchange = "" if offer is None else offer.exchange
         if bool(exchange) != (self._in_python is not None):
@@ -313,14 +313,14 @@ class Node:
             ) from None
         return memory.with_rows(self._digest)
 
-    def _updated(self, one: _works.Own, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
+    def _updated(self, one: _works.Asked, arrays: list, state: list, offer: _notes.Offer | None) -> tuple[list, list]:
         """Trains, and returns the message and the next client state."""
         if self._in_python is None or offer is None:
             return self._computed(one, arrays, state)
         sent, after = self._computed(one, arrays, self._in_python.part_of(state, one, offer, self.client))
         return sent, self._in_python.with_part(state, one, offer, after)
 
-    def _computed(self, one: _works.Own, arrays: list, memory: list) -> tuple[list, list]:
+    def _computed(self, one: _works.Asked, arrays: list, memory: list) -> tuple[list, list]:
         """Runs a work on the arrays that it remembers."""
         given = arrays, memory, self._examples, _secrets.fresh()
         kind = tuple(x.shape for x in jax.tree.leaves(self._examples))
@@ -376,7 +376,7 @@ class Node:
         self._accepted.add((one.name, frozen))
 
     def _traced(
-        self, one: _works.Own, arrays: list, memory: list, examples: Tree, secret: jax.Array
+        self, one: _works.Asked, arrays: list, memory: list, examples: Tree, secret: jax.Array
     ) -> tuple[list, list]:
         """The answer, and the memory if it counts."""
         shared, client = restored(arrays, (one.shared, one.client))

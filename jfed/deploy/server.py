@@ -30,10 +30,9 @@ _NO_DERIVATIVE = (
 class Nodes(Protocol):
     """Carries requests to nodes and their answers back: all that a transport has to do.
 
-    A `Request` unpacks into `work, arrays, number, used`. A transport must also deliver its attributes `frozen` and
-    `offer`, as pickle and `Request(*request, request.frozen)._replace(offer=request.offer)` do. Without the first, the
-    frozen model is not compared. Without the second, nodes compare no columns and report no warnings, and a run is
-    refused if it has DP, or if its machines differ in versions or devices.
+    It delivers the fields of a `Request`, as pickle does. Without `frozen`, the frozen model is not compared. Without
+    `offer`, nodes compare no columns and report no warnings, and a run is refused
+    if it has DP, or if its machines differ in versions or devices.
 
     If a transport has `names`, a list for the clients 0, 1, ..., messages use these. If it has `needs_all = True`,
     a round waits for every node that it asks, and ends with an error if one stays away.

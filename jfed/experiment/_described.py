@@ -15,7 +15,7 @@ import functools
 import inspect
 import types
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -32,11 +32,6 @@ from jfed.models.published._sharding import on_host
 from jfed.privacy.budgets import _without_default_norm
 
 _LONGEST = 160  # characters of an argument
-
-SOURCE: contextvars.ContextVar[Callable[[types.CodeType], str]] = contextvars.ContextVar(
-    "source", default=_source_text.of
-)
-"""Reads the source of a user's function; folders of earlier formats need another reader."""
 
 WITH_VARIABLES = contextvars.ContextVar("with_variables", default=True)
 """Whether the description of a user's function has the values that it holds, besides its source."""
@@ -182,12 +177,12 @@ def _parts(value: Any) -> Sequence[Any]:
         return [method.__func__]
     function = _marks.behind_declaration(_marks.behind_partial(value))
     if not WITH_VARIABLES.get() and inspect.isfunction(function) and is_users(function):
-        return [SOURCE.get()(function.__code__)]
+        return [_source_text.of(function.__code__)]
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
     if not inspect.isfunction(value):
         return [value.__wrapped__] if hasattr(value, "__wrapped__") else ()  # of `jax.jit`
     parts = [value.__defaults__, value.__kwdefaults__, closure_of(value)]
     with contextlib.suppress(OSError):  # typed at a prompt
-        return [*parts, SOURCE.get()(value.__code__)]
+        return [*parts, _source_text.of(value.__code__)]
     return parts

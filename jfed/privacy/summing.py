@@ -239,7 +239,7 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
             return Plan(clients - 1, clients // 2 + 1)  # a few clients, for tests and lessons
 
     def prepare(state: Tree, shared: Shared, clients: Cohort) -> dict[str, jax.Array]:
-        if isinstance(shared, _secrets.Deployed):  # nodes add masks of their own
+        if shared.machine_keys is not None:  # nodes add masks of their own
             if max(corrupt, dropout) >= 0.5:
                 raise ValueError(
                     f"masks(corrupt={corrupt}, dropout={dropout}): in a deployment, any majority of the nodes can "

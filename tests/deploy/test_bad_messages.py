@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import pickle
 import socket
 import struct
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +13,6 @@ from deploy import linear
 from jfed import data, deploy
 from jfed._distributed import _tls, _transport
 from jfed.deploy import _wire
-from jfed.deploy._request import bounded
 
 pytest.importorskip("cryptography")
 from deploy import certificates  # noqa: E402
@@ -78,9 +76,3 @@ def test_a_node_returns_after_nonsense_and_refuses_a_request_of_another_size(siz
             nodes.exchange({0: deploy.Request(*node()._works, [np.zeros(size, np.uint8)], 1, 0)}, 30)
         with pytest.raises(ValueError, match=words):
             first.result(30)
-
-
-def test_the_bound_of_an_answer_is_no_part_of_a_pickled_request():
-    request = functools.partial(deploy.Request, "work", [], 1, 0)
-    assert pickle.dumps(bounded(request(), 5)) == pickle.dumps(request())
-    assert b"jfed.deploy.node" in pickle.dumps(request())

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import pickle
 import re
 import types
 
@@ -46,8 +45,7 @@ def declared(make):
 def work_on_another_version(at_server, at_node):
     """What a node does with the offer of a server whose work has the same shapes, and another version."""
     server = declared(at_server)
-    own = _works.Own(None, (), (), (), "shapesnold123456")
-    own.declared = declared(at_node)
+    own = _works.Asked(None, (), (), (), "shapesnold123456", declared=declared(at_node))
     offer = _notes.Offer(server.parts, server.values, float(server.noise_at(np.int32(50))), 50)
     return _agreement.own_work({own.name: own}, "shapesnnew654321", _notes.offer_in(offer.text()), "", check_model=True)
 
@@ -108,7 +106,7 @@ def test_the_noise_for_each_size_is_compared_and_a_transport_that_drops_the_offe
         trained(strong, nodes)
 
     def exchange(requests, timeout):
-        return nodes.exchange({i: deploy.Request(*one, one.frozen) for i, one in requests.items()}, timeout)
+        return nodes.exchange({i: one._replace(offer="") for i, one in requests.items()}, timeout)
 
     with pytest.raises(ValueError, match="node 0 has not compared its noise"):
         trained(strong, types.SimpleNamespace(exchange=exchange))
@@ -130,11 +128,6 @@ def mechanism():
 def test_a_budget_refuses_a_method_that_would_spend_more(work, words):
     with pytest.raises(ValueError, match=words):
         deploy.Node(fedavg(work(mechanism().noise)), PARAMS, data.client(CLIENTS, 0), client=0, budget=mechanism())
-
-
-def test_a_pickled_request_keeps_its_offer():
-    request = pickle.loads(pickle.dumps(deploy.Request("work", [], 1, 0, "model")._replace(offer="values")))
-    assert (request._replace(number=2).offer, request.frozen) == ("values", "model")
 
 
 def table(columns="abc", classes=("no", "yes")):

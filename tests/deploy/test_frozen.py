@@ -1,7 +1,6 @@
 """A node refuses a server with another frozen model, also where their settings cannot be compared."""
 
 import functools
-import pickle
 
 import jax
 import jax.numpy as jnp
@@ -55,11 +54,6 @@ def test_matrices_outside_a_peft_module_may_be_a_nodes_own():
     with pytest.raises(ValueError, match="if it is this node's own"):
         reports(model(1, 1), model(2, 2))
     assert reports(model(1, 1), model(2, 2), check_frozen=False) == 1
-
-
-def test_a_request_is_a_tuple_of_four_whose_copies_keep_the_frozen_model():
-    request = pickle.loads(pickle.dumps(deploy.Request("work", [], 1, 0, "model")))._replace(number=2)
-    assert (tuple(request), request.frozen) == (("work", [], 2, 0), "model")
 
 
 def test_alpha_counts_and_rounding_does_not():

@@ -125,8 +125,7 @@ class Counts(deploy.Node):
 
     def _work_for(self, request, offer, size):
         work, client = core.ClientWork(*[None] * 4), core.Cohort(*request.arrays[1:])
-        one = _works.Own(work, request.arrays[:1], client, (), request.work)
-        one.remembered = ()
+        one = _works.Asked(work, request.arrays[:1], client, (), request.work)
         return one
 
     def _computed(self, one, arrays, memory):

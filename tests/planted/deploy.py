@@ -39,13 +39,6 @@ FAULTS = [
         "tests/deploy/test_processes.py -k frozen",
     ),
     Fault(
-        "request: a copy loses the frozen model",
-        "jfed/deploy/_request.py",
-        ' | {"frozen": self.frozen}',
-        "",
-        "tests/deploy/test_frozen.py -k tuple_of_four",
-    ),
-    Fault(
         "deploy: a GPU describes its own DP-SGD",
         "jfed/deploy/_works.py",
         "jax.default_device(_machine.cpu())",
@@ -125,7 +118,7 @@ FAULTS = [
     Fault(
         "private nodes: an answer of any length is read",
         "jfed/deploy/_connections.py",
-        "line.limit = request._answer_bytes",
+        "line.limit = request.answer_bytes",
         "pass",
         "tests/deploy/test_bad_messages.py -k goes_on",
     ),

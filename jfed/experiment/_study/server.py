@@ -17,7 +17,7 @@ from jfed import deploy, messages
 from jfed._jax.programs import is_compiling
 from jfed._storage import _files, _formats
 from jfed.core import Algorithm, Population, Tree
-from jfed.deploy._request import Request, bounded
+from jfed.deploy._request import Request
 from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._study import agreement, first_exchange, states, terms, wire
@@ -276,7 +276,7 @@ class Sites:
         return self._answers(work, dict.fromkeys(clients, [wire.packed(header)]))
 
     def _answers(self, work: str, arrays: Mapping[int, list[np.ndarray]]) -> dict[int, Json]:
-        requests = {i: bounded(Request(work, own, 0, -1), wire.MOST_BYTES) for i, own in arrays.items()}
+        requests = {i: Request(work, own, 0, -1, answer_bytes=wire.MOST_BYTES) for i, own in arrays.items()}
         timeout = min(self._timeout, _TELLING) if work == wire.TELL else self._timeout
         answers = {i: wire.first_of(answer) for i, answer in self._nodes.exchange(requests, timeout).items()}
         return {i: answer for i, answer in answers.items() if answer is not None}

@@ -9,7 +9,7 @@ import functools
 import json
 from collections.abc import Callable, Mapping, Sequence, Set
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import jax
 
@@ -66,11 +66,12 @@ class Made(NamedTuple):
     evaluation: Evaluation
     summarise: Callable[[Tree, Tree, Population], dict[str, Any]]  # (state, examples, population) -> results
     global_model: Callable[[Tree, Population], Tree]  # (state, population) -> params
+    extras: Extras = Extras()  # what its workload has added
 
     @property
     def stream(self) -> Callable[[int, bool], tuple[Sampler, Population | Source]] | None:
         """`(seed, whether it tunes) -> (sampler, source)`, if its runs train on more than their population."""
-        return extras_of(self).stream
+        return self.extras.stream
 
     def trained_on(self, population: Population, seed: int, *, tunes: bool = False) -> tuple[Sampler, Any]:
         """The sampler of a seed, and the population or the source from which it draws."""
@@ -78,36 +79,18 @@ class Made(NamedTuple):
 
     def throughput(self) -> Any:
         """The work of a round as `record` takes it, if its workload knows it."""
-        count = extras_of(self).throughput
+        count = self.extras.throughput
         return None if count is None else count()
 
     def check(self) -> None:
         """Refuses a run that cannot fit, if its workload can tell."""
-        if check := extras_of(self).check_memory:
+        if check := self.extras.check_memory:
             check()
-
-
-class _WithExtras(Made):
-    """`Made` is released, so it cannot gain a field."""
-
-    extras = Extras()
-
-    def _replace(self, **changes: Any) -> Self:
-        replaced = super()._replace(**changes)
-        replaced.extras = self.extras
-        return replaced
-
-
-def extras_of(made: Made) -> Extras:
-    """What its workload has added to the parts of a cell."""
-    return made.extras if isinstance(made, _WithExtras) else Extras()
 
 
 def with_extras(made: Made, **fields: Any) -> Made:
     """The same parts, with these further fields of `Extras`."""
-    extended = _WithExtras(*made)
-    extended.extras = dataclasses.replace(extras_of(made), **fields)
-    return extended
+    return made._replace(extras=dataclasses.replace(made.extras, **fields))
 
 
 class Outline(NamedTuple):

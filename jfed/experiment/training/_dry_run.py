@@ -9,7 +9,7 @@ import jax
 from jfed import _hardware, _machine, _terminal
 from jfed._hardware import Accelerator
 from jfed.core import Tree
-from jfed.experiment._workloads.workload import Made, extras_of
+from jfed.experiment._workloads.workload import Made
 from jfed.experiment.cell import Cell
 from jfed.parallel.mesh import _choosing
 from jfed.parallel.mesh._forecast import accelerator_for
@@ -46,12 +46,12 @@ def show(cells: Sequence[Cell]) -> None:
     title = f"Predicted for {accelerator_for(1).name}: the memory of the fullest device, and a step"
     print(_terminal.table(title, rows), flush=True)
     for row, made in zip(rows, parts, strict=True):
-        if row["fits"] != "yes" and (choose := extras_of(made).choose):
+        if row["fits"] != "yes" and (choose := made.extras.choose):
             print(f"\n{row['method']} {_DOUBTS[row['fits']]}. {_choosing.fix(choose())}.", flush=True)
 
 
 def _row(cell: Cell, parts: Made) -> dict[str, Any]:
-    extras = extras_of(parts)
+    extras = parts.extras
     if extras.forecast is None:
         raise ValueError(
             f"compare(dry_run=...): a dry run predicts memory and time only for parallel strategies, and {cell.label} "

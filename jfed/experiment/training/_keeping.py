@@ -16,7 +16,6 @@ from jfed.core import Algorithm, Population, Tree
 from jfed.experiment import kept
 from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment._workloads.data import encoding
-from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made
 from jfed.experiment.training._checks import Traced
 from jfed.models.published._sharding import on_first_host
@@ -106,7 +105,7 @@ class Keeper:
                 warn_of_round(folder, last, chosen)
 
     def _global_model(self, state: Tree) -> Tree:
-        final_model = extras_of(self._parts).final_model
+        final_model = self._parts.extras.final_model
         return self._parts.global_model(state, self._population) if final_model is None else final_model(state)
 
     def _write_arrays(self, state: Tree, params: Callable[[], Tree]) -> None:

@@ -23,7 +23,6 @@ from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion, secret
 from jfed.experiment._workloads.evaluation import examples_by_client
 from jfed.experiment._workloads.seen import Run
-from jfed.experiment._workloads.workload import extras_of
 from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.recording import fairness, record
@@ -196,7 +195,7 @@ class _Start(NamedTuple):
 
 def start_of(cell: Cell, parts: Made, seed: int) -> _Start:
     """As `initial`; where the workload can make a first state in place, only that will hold the initial model."""
-    first_state, origin = extras_of(parts).first_state, cell.workload.origin
+    first_state, origin = parts.extras.first_state, cell.workload.origin
     if first_state is None:
         return _Start(*initial(cell, seed))
     init = cell.model.init if origin is None else lambda key: _unread.arrays(origin.params(seed))
@@ -283,12 +282,12 @@ def _train_seed(
         every=cell.every,
         evaluate=lambda state: parts.evaluation.means(state, test, population),
         of_state=True,
-        streaming=extras_of(parts).stepwise,
+        streaming=parts.extras.stepwise,
         client_state=goal.client_state if state_of is None else "device",
         donate=not ahead and _donates(cell, shapes),
         sent_once=traffic_of_test(cell, parts, population),
         throughput=parts.throughput(),
-        save_first=cell.workload.keeps_checkpoint and keeps_last and extras_of(parts).stepwise is None,
+        save_first=cell.workload.keeps_checkpoint and keeps_last and parts.extras.stepwise is None,
         save_last=keeps_last,
         description=title,
         ahead=ahead,
@@ -347,7 +346,7 @@ def _is_best(rows: _stopping.Rows, cell: Cell, goal: Goal) -> bool:
 
 
 def _with_final_model(parts: Made) -> Algorithm:
-    return parts.algorithm._replace(params=extras_of(parts).final_model or parts.algorithm.params)
+    return parts.algorithm._replace(params=parts.extras.final_model or parts.algorithm.params)
 
 
 def _with_row(so_far: list[dict[str, Any]], row: dict[str, Any], run: report.Run) -> list[dict[str, Any]]:
