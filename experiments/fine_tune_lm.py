@@ -2,7 +2,7 @@
 
 Claim: LoRA matrices of 0.2 % of the model's bytes lower its perplexity on held-out speeches in every round.
 
-Source: FedIT (Zhang et al. 2023, arXiv:2305.05644); the other methods are those of `jfed.algorithms.ranks`. Their
+Source: FedIT (Zhang et al. 2023, arXiv:2305.05644); the other methods are those of `jfed.algorithms`. Their
 clients have the whole, half and a quarter of the rank, in turn. `docs/pretrained.md` has the command with FlowerTune's
 values. With `--mesh clients=2,model=4` two clients train at once, each on a model that is split over four devices.
 

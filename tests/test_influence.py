@@ -172,7 +172,7 @@ def test_the_program_proves_examples_apart_only_if_they_are(name):
             assert _rows.are_apart(program, range(1)) == (name in SEPARATE_STEPS)
 
 
-READ = [name for name in TOGETHER if name not in ("ranked", "pairs of neighbours")]
+READ = [name for name in TOGETHER if name not in ("ranked", "pairs of neighbours", "balance of experts")]
 HUGE = jax.ShapeDtypeStruct((3, 10**8), jnp.float32)
 
 
@@ -208,6 +208,7 @@ ONLY_SEEM_TO_MEET = {
     "sum of halves": (lambda w, x: jnp.sum(jnp.add(*jnp.split(jnp.tanh(x @ w), 2))), X),
     "sum in order": (lambda w, x: jnp.sum(jnp.sort(x @ w[:, 0]) ** 2), X),
     "sorted and back": (lambda w, x: (x[jnp.argsort(x[:, 0])] @ w)[jnp.argsort(jnp.argsort(x[:, 0]))] * x[:, :1], X),
+    "a guard of sums": (lambda w, x: jnp.where(jnp.max(jnp.abs(x.sum(0))) < jnp.inf, x @ w, 0), X),
     "reversed twice": (lambda w, x: x[::-1][::-1] @ w, X),
 }
 

@@ -21,6 +21,8 @@ from jfed._training import _choices
 from jfed.data._corpus import _store
 from jfed.experiment import _described
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*hardly any signal")  # in the tiny private samples
+
 RELEASED = Path(__file__).parent / "released"
 RELEASES = ["17a483d", "32eecbb", "3ddd1f5", "a63d3aa", "60c406b", "369394c", "522a9e8", "e13ee5fa"]
 FOLDERS = [(name, release) for name in comparisons.FOLDERS for release in RELEASES[2:5]]
@@ -84,7 +86,7 @@ def test_all_rows_and_finished_comparisons_of_a_stored_sample_are_read(archive, 
     shutil.unpack_archive(archive, tmp_path)
     for path in tmp_path.rglob("metrics.jsonl"):
         assert len(report.rows(path.parent)) == len(path.read_text().splitlines())
-    for folder in (path.parent for path in tmp_path.rglob("cells.json")):
+    for folder in (path.parent for path in tmp_path.rglob("cells.json") if path.with_name("config.json").exists()):
         try:
             assert report.read_comparison(folder).table()
         except ValueError as error:
@@ -235,9 +237,28 @@ def test_a_comparison_of_an_earlier_release_is_refused_and_then_set_aside_whole(
     folder, (end, _) = compared[0] / "two_seeds", compared[1]["two_seeds"]
     with pytest.raises(ValueError, match="corrected since.*--retrain-changed"):
         comparisons.compare(folder, accept_changes=True)
+    before = {
+        path.relative_to(folder): path.read_bytes()
+        for path in folder.rglob("*.*")
+        if path.is_file() and ".locks" not in path.parts
+    }
     comparisons.compare(folder, methods=["fedavg"], seeds=1, retrain_changed=True)
+    assert before and all((folder / "set_aside" / "1" / path).read_bytes() == old for path, old in before.items())
     same_results(report.read_comparison(folder / "set_aside" / "1"), end)
     assert [cell.method for cell in comparisons.compare(folder, methods=["fedavg"], seeds=1).cells] == ["fedavg"]
+
+
+@pytest.mark.parametrize("release", ["522a9e8"])
+def test_a_former_cell_that_the_index_lacks_is_set_aside_too_and_a_folder_without_an_index_stays(compared):
+    folder, other = compared[0] / "two_seeds", compared[0] / "objects"
+    index = json.loads((folder / "cells.json").read_text())
+    (folder / "cells.json").write_text(json.dumps(index | {"cells": index["cells"][1:]}))
+    before = finished_rows(folder)
+    comparisons.compare(folder, methods=["fedprox:mu=0.1"], retrain_changed=True)
+    assert finished_rows(folder / "set_aside") == before < finished_rows(folder)
+    (other / "cells.json").unlink()
+    with pytest.raises(ValueError, match="Train it anew in another folder"):
+        comparisons.compare(other, retrain_changed=True)
 
 
 @pytest.mark.parametrize("release", [LAST])

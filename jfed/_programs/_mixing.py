@@ -88,7 +88,7 @@ class _Meetings(passes.Analysis[_Value]):
         if _Met.EXTREME in operands and _Met.UNKNOWN not in operands:
             if not any(x not in (None, _Met.EXTREME) for x in operands):
                 return [None if eqn.primitive.name in _GUARDS else _Met.EXTREME] * len(eqn.outvars)
-            if eqn.primitive.name == "div" and operands[1] is _Met.EXTREME:
+            if eqn.primitive.name in ("div", "mul"):
                 return [_Met.MIXED]
             operands = [None if x is _Met.EXTREME else x for x in operands]  # which keeps an exponential in range
         if any(isinstance(x, _Part) for x in operands):
@@ -161,8 +161,8 @@ def _after_meeting(eqn: JaxprEqn, operands: list[_Value]) -> _Met | None:
         return _of_moved(eqn, operands)
     if _Met.PAIRS in operands or _Met.SOME_PAIRS in operands:
         return _of_pairs(eqn, operands)
-    if name in ("reduce_max", "reduce_min"):  # of sums, as in a loss for the balance of experts
-        return _Met.MIXED
+    if name in ("reduce_max", "reduce_min"):
+        return _Met.EXTREME
     if name in _GUARDS:
         return None
     is_product = (name == "mul" or operations.kind(eqn) & Kind.PRODUCT) and all(operands)
@@ -172,6 +172,8 @@ def _after_meeting(eqn: JaxprEqn, operands: list[_Value]) -> _Met | None:
 
 def _of_moved(eqn: JaxprEqn, operands: list[_Value]) -> _Met:
     kind = operations.kind(eqn)
+    if eqn.primitive.name == "slice" and eqn.invars[0].aval.ndim == 1:  # such as the largest few
+        return _Met.MIXED
     if not kind & (Kind.ELEMENTWISE | Kind.PRODUCT):
         return _Met.UNKNOWN
     if any(isinstance(x, Rows) for x in operands):

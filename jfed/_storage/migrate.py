@@ -26,7 +26,7 @@ def refuse_former_rules(folder: Path, fix: str = "Train it anew in another folde
         raise ValueError(
             f"{folder} was begun by jfed 0.7 or earlier, and partition.classes, the defaults for privacy and the tests "
             f"of wrapped methods have been corrected since, so it can be read (`jfed report {folder}`) but not "
-            f"continued. {fix}, or finish it with jfed 0.8."
+            f"continued. {fix}, or resume it with jfed 0.8."
         )
 
 

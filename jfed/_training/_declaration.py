@@ -120,7 +120,7 @@ class Guarantee(NamedTuple):
 
 
 class Covered(NamedTuple):
-    """What a calibrated guarantee relies on; it is a mark on its `spent`, since `Guarantee` is released."""
+    """What a calibrated guarantee relies on; it is a mark on its `spent`."""
 
     noise: str  # the label of `_influence.with_noise` that its noise has
     turns: int | None = None  # the messages of one client

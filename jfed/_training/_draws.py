@@ -18,6 +18,9 @@ from jfed import _noise
 from jfed._training import _callers, _keys
 from jfed.core import Tree
 
+NOISE = "normal"
+"""The generator of `privacy.local_gaussian`."""
+
 
 class Drawing(metaclass=abc.ABCMeta):  # noqa: B024
     """States of random transforms. Their classes `register` here, and have a `generator`, which is a name."""
@@ -39,9 +42,10 @@ Drawing.register(Draws)
 
 @jax.tree_util.register_static
 @dataclasses.dataclass(frozen=True)
-class _Later:
+class Later:
     """During an update, stands for the state of a transform whose generator an earlier one has too."""
 
+    generator: str
     earlier: int  # how many
 
 
@@ -53,7 +57,7 @@ def numbered(state: Tree) -> tuple[Tree, dict[int, Any]]:
         if isinstance(node, Drawing):
             generator = node.generator  # type: ignore[attr-defined]
             if counts[generator]:
-                replaced[i], nodes[i] = node, _Later(counts[generator])
+                replaced[i], nodes[i] = node, Later(generator, counts[generator])
             counts[generator] += 1
     return (jax.tree.unflatten(structure, nodes) if replaced else state), replaced
 
@@ -67,7 +71,7 @@ def restored(state: Tree, replaced: dict[int, Any]) -> Tree:
 
 
 def _is_marker(node: Any) -> bool:
-    return isinstance(node, Drawing | _Later)
+    return isinstance(node, Drawing | Later)
 
 
 def own_key(key: jax.Array, updates: Tree, state: Tree = ()) -> jax.Array:
@@ -90,7 +94,7 @@ def _places(updates: Tree, state: Tree) -> list[int]:
     if leaves and _is_hidden(leaves[0][1]):  # groups share no leaf, so the first path names a group
         first = next((path for path, leaf in leaves if not _is_hidden(leaf)), ())
         places.append(zlib.crc32(jax.tree_util.keystr(first).encode()))
-    return [*places, state.earlier] if isinstance(state, _Later) else places
+    return [*places, state.earlier] if isinstance(state, Later) else places
 
 
 def _is_hidden(node: Any) -> bool:
@@ -107,8 +111,16 @@ def refuse_shared(name: str, generator: str) -> None:
 
 
 def _count(state: Any, generator: str) -> int:
+    """How many transforms of a generator may draw for one leaf.
+
+    The groups of a partition, which are a dict, share no leaf. The masks in a chain may, which counts for noise.
+    """
     if isinstance(state, Drawing):
         return state.generator == generator  # type: ignore[attr-defined]
-    if isinstance(state, optax.MaskedState | _keys.Seeded) or not isinstance(state, tuple | dict):
+    if not isinstance(state, tuple | dict):
         return 0
-    return sum(_count(part, generator) for part in (state.values() if isinstance(state, dict) else state))
+    parts = list(state.values() if isinstance(state, dict) else state)
+    masked = [_count(part, generator) for part in parts if isinstance(part, optax.MaskedState)]
+    others = sum(_count(part, generator) for part in parts if not isinstance(part, optax.MaskedState))
+    count = others + (sum(masked) if generator == NOISE and isinstance(state, tuple) else max(masked, default=0))
+    return min(count, 1) if isinstance(state, _keys.Seeded) else count  # which numbers those within it

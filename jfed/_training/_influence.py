@@ -191,12 +191,12 @@ def handles_noise(gradient_fn: Callable) -> Callable:
 class OwnNoise(NamedTuple):
     """The state of an uplink whose noise covers one message in a round."""
 
-    generator = "normal"  # type: ignore[misc]
+    generator = _draws.NOISE  # type: ignore[misc]
 
     @classmethod
     def refuse_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
         """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider."""
-        if nodes(state, cls):
+        if any(node.generator == cls.generator for node in nodes(state, (cls, _draws.Later))):
             raise ValueError(
                 f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee. "
                 f"{cure[:1].upper()}{cure[1:]}."

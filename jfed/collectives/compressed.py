@@ -256,7 +256,7 @@ def _encoder(where: str, compressor: optax.GradientTransformation | str) -> Call
             f"{where}(compressor={compressor!r}): this is not a compressor. Give a compressor of jfed.compress, such "
             "as scaled_sign()."
         )
-    compressor = optax.with_extra_args_support(compressor)
+    compressor = _optimizer.transform_of(where, "compressor", compressor)
 
     def encode(tree, key, round, **of_sender):
         state = compressor.init(tree)

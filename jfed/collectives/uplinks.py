@@ -76,7 +76,7 @@ def all_reduced(
         raise ValueError(
             f"all_reduced(uplink={uplink!r}): this is not a compressor. Give one such as compress.top_k(0.01)."
         )
-    link = optax.with_extra_args_support(uplink)
+    link = _optimizer.transform_of("all_reduced", "uplink", uplink)
     is_invariant = invariant.behind_replicated(all_reduce) is not all_reduce
     all_reduce = _own.for_trees("all_reduced", invariant.behind_replicated(all_reduce))
 

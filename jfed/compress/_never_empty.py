@@ -7,8 +7,8 @@ In QSGD, number j is sent with a probability p_j, and their sum S is at least 1.
 probabilities r_j = p_j / S, and each other one is sent with (p_j - r_j) / (1 - r_j). So each keeps its distribution,
 and the message its mean and its squared error.
 
-A sparsifier draws its k positions again until one has a number that matters, and scales its values by the chance of
-that, which keeps the mean of those numbers. The chance is 1 if fewer than k numbers are negligible.
+A sparsifier draws its k positions again until one has a number that matters, and divides each value by the factor
+by which that has raised its chance, which keeps its mean. Only with k = 1, a negligible number is never sent.
 """
 
 import math
@@ -61,7 +61,7 @@ def seed(
       k: the number of positions.
 
     Returns:
-      The seed, and the chance that a seed serves, in the dtype of `x`.
+      The seed, and the factors that keep the numbers of `x` unbiased, like `x`.
     """
     magnitudes = jnp.abs(jax.lax.stop_gradient(x)).reshape(-1).astype(jnp.promote_types(x.dtype, jnp.float32))
     matters = ~(magnitudes < _NEGLIGIBLE * jnp.max(magnitudes))  # all do beside a NaN, and all zeros
@@ -71,5 +71,10 @@ def seed(
 
     first = _axis.typed_like(first, matters)
     words = jax.lax.while_loop(lambda words: ~jnp.any(matters[positions(words)]), following, first)
-    hits = jnp.minimum(jnp.sum(matters) / (x.size - jnp.arange(k)), 1)  # of each position, if all before it have missed
-    return words, -jnp.expm1(jnp.sum(jnp.log1p(-hits))).astype(x.dtype)
+
+    def chance(draws: int, size: int) -> jax.Array:
+        """That some of so many different positions below `size` have a number that matters."""
+        return -jnp.expm1(jnp.sum(jnp.log1p(-jnp.minimum(jnp.sum(matters) / (size - jnp.arange(draws)), 1))))
+
+    of_negligible = chance(k, x.size) / chance(k - 1, x.size - 1) if k > 1 else 1.0  # it needs another beside it
+    return words, jnp.where(matters, chance(k, x.size), of_negligible).reshape(x.shape).astype(x.dtype)

@@ -18,7 +18,7 @@ import numpy as np
 import optax
 
 from jfed import _validate, tree
-from jfed._training import _optimizer
+from jfed._training import _draws, _optimizer
 from jfed.compress import _groups, _select, _sharded, _slots
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
@@ -69,12 +69,22 @@ def bounded(
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
         now = _at(where, fraction, extra_args.get("round"))
         _check(where, now, max_fraction)
-        message, _ = widest.update(updates, optax.EmptyState(), params, **extra_args)
+        if extra_args.get("key") is None and _is_repeated(widest.init(()), extra_args.get("round")):
+            raise ValueError(
+                f"{where}(max_fraction={max_fraction}): it was called without key=, so a step that changes nothing "
+                "would repeat for ever. Wrap it in compress.seeded(...)."
+            )
+        message, _ = widest.update(updates, state[1], params, **extra_args)
         is_valid = (now > 0) & (now <= max_fraction * (1 + _ROUNDING))
         return _new_nodes(lambda node, d: _thinned(node, now, is_valid, d), updates, message), state
 
-    state = FollowsRound() if callable(fraction) else optax.EmptyState()
+    state = FollowsRound() if callable(fraction) else optax.EmptyState(), widest.init(())
     return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(lambda params: state, update_fn))
+
+
+def _is_repeated(state: Tree, round: Any) -> bool:
+    """Whether a sparsifier with this state would seed from its inputs, if it got no key."""
+    return isinstance(state, _draws.Draws) and (round is None or not state.generator.startswith("shared"))
 
 
 def check_no_schedule(where: str, state: Tree, cure: str) -> None:

@@ -58,8 +58,8 @@ def rand_k(
         seed, bound = source.own, Bound.of_keeping(kept / x.size, scale == "unbiased")
         assert seed is not None
         if source.repeats:
-            seed, chance = _never_empty.seed(seed, lambda words: _positions({"seed": words}, kept, x.size), x, kept)
-            x = chance * x if bound.unbiased else x
+            seed, factors = _never_empty.seed(seed, lambda words: _positions({"seed": words}, kept, x.size), x, kept)
+            x = factors * x if bound.unbiased else x
         return _message("rand_k", x, {"seed": seed}, kept, bound)
 
     return operator("rand_k", encode, draws=True)

@@ -182,8 +182,8 @@ def random_k(
         d, kept = x.size, _few.kept(amount, x.size)
         words = _noise.scramble(source.shared ^ salt)
         if source.repeats:
-            words, chance = _never_empty.seed(words, lambda words: _drawn(words, kept, d), x, kept)
-            x = chance * x if scale == "unbiased" else x
+            words, factors = _never_empty.seed(words, lambda words: _drawn(words, kept, d), x, kept)
+            x = factors * x if scale == "unbiased" else x
         values = _few.at_shuffled(x, _drawn(words, kept, d)) * (d / kept if scale == "unbiased" else 1.0)
         settings = (x.shape, jnp.dtype(x.dtype).name)
         contraction = scale == "none" or d < 2 * kept

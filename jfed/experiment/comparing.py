@@ -269,19 +269,19 @@ def _compared(
         _check_storage(folder, job, goal)
         is_former = resumes and folder is not None and _set_aside.has_former_runs(folder)
         tasks = _tasks.tasks(folder if resumes and not is_former else None, cells, chosen, goal, shared)
-        if folder is not None and is_former:
-            _set_aside.move_all(folder)
-        if folder is not None and _is_on(options, "retrain_changed"):
+        if folder is not None and not is_former and _is_on(options, "retrain_changed"):
             changed = _registering.set_aside(folder, tasks, goal)
             tasks |= _tasks.tasks(folder, cells, {place: chosen[place] for place in changed}, goal, shared)
     for task in tasks.values():
         _verdict.check_options(task.cell, task.events)
-    if folder is None or not (folder / "cells.json").exists():  # else the table may have methods of earlier calls
+    if folder is None or is_former or not (folder / "cells.json").exists():  # else it may have earlier methods
         _checks.check_columns(target.columns, cells, [task.traced for task in tasks.values()])
     if target.repeats is not None:
         _repetition.check_cells(target.repeats, [task.description for task in tasks.values()])
     with messages.collected() as of_goal:
         _goal.show_guessed_order(cells, goal, orders)
+    if folder is not None and is_former:
+        _processes.by_first("former rules", lambda: _set_aside.move_all(folder))
 
     call = _tasks.Call(
         cells=cells,

@@ -71,7 +71,7 @@ class _Pair(NamedTuple):
 
 
 class _Loaded(_Pair):
-    """The result of `load_model`, which is released as a pair, and so cannot gain a field."""
+    """The result of `load_model`, which the manual unpacks as a pair."""
 
     start: _Start
 

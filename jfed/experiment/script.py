@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 
-from jfed import _machine, _marks, _validate, clients, mesh, messages, report
+from jfed import _machine, _validate, clients, mesh, messages, report
 from jfed._distributed import _processes
 from jfed._storage import _cache, _files, migrate
 from jfed.clients.cores import by_default
@@ -209,11 +209,7 @@ def client_map(lanes: int | None = None, *, on_cpu: ClientMap | None = None) -> 
     """
     if lanes is not None:
         return clients.lanes(lanes)
-    on_cpu = on_cpu or clients.lanes(1)
-    if not _machine.on_accelerator():
-        return on_cpu
-    default = by_default()
-    return _marks.add(default, computes_as=on_cpu)
+    return by_default() if _machine.on_accelerator() else on_cpu or clients.lanes(1)
 
 
 def over_seeds(

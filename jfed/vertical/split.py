@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jfed import _origins, _validate, compress, tree
 from jfed._distributed import _explicit
 from jfed._programs import _nan
-from jfed._training import _keys, _labels
+from jfed._training import _keys, _labels, _optimizer
 from jfed._validate import takes
 from jfed.compress._scheduled import check_no_schedule
 from jfed.core import Tree
@@ -54,7 +54,7 @@ def coded(compressor: optax.GradientTransformation) -> Callable:
     >>> print(tree.nbytes(rule(jnp.ones((4, 100)), jax.random.key(0))))
     408
     """
-    transform = optax.with_extra_args_support(compressor)
+    transform = _optimizer.transform_of("coded", "compressor", compressor)
 
     def rule(x: jax.Array, *rest: jax.Array) -> Tree:
         state = _keys.with_own_keys(transform.init(x), rest[-1])

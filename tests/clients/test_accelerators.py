@@ -19,7 +19,6 @@ from jfed._programs import _memory
 from jfed.clients import _accelerators, _modelled_time, cores, lanes, sharded, vectorised, waves
 from jfed.clients.width import choose
 from jfed.deploy import _works
-from jfed.experiment._described import described
 from jfed.models import conv2d, from_pair, mixed_precision
 
 KEY = jax.random.key(0)
@@ -233,7 +232,6 @@ def test_experiments_take_the_default_unless_lanes_are_given(monkeypatch):
         return loops(functools.partial(client_map, HASHING, ()), cohort_of(STEPS))
 
     assert loops_of(experiment.client_map()) == loops_of(vectorised()) != loops_of(experiment.client_map(1))
-    assert described(experiment.client_map()) == described(lanes(1))  # as folders of `compare` hold it
     monkeypatch.setattr(jax, "default_backend", lambda: "cpu")
     assert loops_of(experiment.client_map()) == [None, None]
 

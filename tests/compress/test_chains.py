@@ -133,6 +133,32 @@ def test_links_in_groups_and_in_a_row_draw_independently(first, second):
         updated(row, EQUAL)
 
 
+def test_noise_under_a_mask_or_a_seed_of_its_own_is_never_drawn_twice():
+    noise, updates = drawing("local_gaussian"), {"a": jnp.zeros(D), "b": jnp.zeros(2)}
+    masked = optax.masked(noise, {"a": True, "b": False})
+    for first, second in (masked, noise), (masked, masked), (compress.seeded(noise),) * 2:
+        with pytest.raises(ValueError, match="the same random numbers"):
+            updated(optax.chain(first, second), updates)
+        assert np.var(updated(compress.seeded(optax.chain(first, second)), updates)["a"]) == pytest.approx(2, rel=0.1)
+    with pytest.raises(ValueError, match="error_feedback.*local DP"):
+        updated(
+            compress.seeded(optax.chain(noise, compress.error_feedback(optax.chain(noise, compress.top_k(1.0))))), EQUAL
+        )
+
+
+def test_two_bounded_sparsifiers_draw_independently_and_need_a_key():
+    half = optax.chain(compress.rand_k(0.5, max_fraction=0.5), compress.decoded())
+    assert np.mean(updated(compress.seeded(optax.chain(half, half)), EQUAL) != 0) == pytest.approx(0.25, abs=0.03)
+    with pytest.raises(ValueError, match="without key=.*seeded"):
+        updated(half, EQUAL, key=None)
+
+
+def test_workers_take_a_chain_of_two_quantisers():
+    uplink = optax.chain(drawing("quantize"), compress.natural())
+    method = parallel.data_parallel(quadratic, optax.sgd(0.1), workers=2, uplink=uplink)
+    assert jax.eval_shape(method.round, method.init(jnp.zeros(4)), jnp.ones((2, 4)), KEY)[0].params.shape == (4,)
+
+
 def test_groups_that_are_joined_or_have_feedback_draw_independently():
     for wrapper in compress.over_tree, compress.error_feedback:
         link = optax.chain(wrapper(compress.random_k(0.5, scale="none")), compress.decoded())

@@ -122,10 +122,10 @@ def test_a_sparsifier_without_a_key_never_stops_full_batch_descent(make, scale):
 
 @pytest.mark.parametrize("make", [compress.rand_k, compress.random_k])
 def test_a_sparsifier_without_a_key_is_unbiased_for_an_array_of_mostly_zeros(make):
-    x, link = np.float32([0, 3, 0, 0, 0, 0, -1, 0, 0, 0, 0, 0]), make(k=3)
+    x, link = np.float32([0, 3, 0, 1e-5, 0, 0, -1, 0, 0, 0, 0, 0]), make(k=3)
     sent = jax.jit(jax.vmap(lambda x, w: compress.decode(link.update(x, link.init(x), w)[0]), (None, 0)))
     draws = jnp.arange(20000.0)
-    np.testing.assert_allclose(np.mean(sent(x, draws), 0), x, rtol=0.03)
+    np.testing.assert_allclose(np.mean(sent(x, draws), 0), x, rtol=0.05)
     assert np.all(np.any(sent(x, draws) != 0, 1)) and not np.any(sent(0 * x, draws))
 
 

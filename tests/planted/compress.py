@@ -146,8 +146,8 @@ FAULTS = [
     Fault(
         "own loop: a sparsifier that draws again is biased",
         "jfed/compress/_never_empty.py",
-        "(x.size - jnp.arange(k))",
-        "(x.size + 0 * jnp.arange(k))",
+        "(size - jnp.arange(draws))",
+        "(2 * size - jnp.arange(draws))",
         "tests/compress/test_own_loop.py -k mostly_zeros",
     ),
     Fault(

@@ -13,7 +13,7 @@ what the server makes of them:
 
 Given the parameters of `models.lora` or `models.load_adapter`, that is, layers with matrices "a" [m, r] and "b" [r, n],
 these methods train those matrices, and average any other arrays, such as a head. Changes of W go to "added", see
-`jfed.algorithms.ranks`.
+`ranks`.
 
 Given a whole model, they make its LoRA matrices, and each client that trains at once has a copy of the model. The first
 A is then the same in every run. `flora` draws the next ones from the run's key. With `whole_model=True` any parameters

@@ -18,11 +18,6 @@ _DEFINITIONS = "An unknown word is never predicted, and counts as a miss; perple
 class NextWords(examples.Examples):
     """Sentences of words."""
 
-    @property
-    def has_own_texts(self) -> bool:
-        """Whether they come from a file of the user's."""
-        return not self.request.data.data_set
-
     def defaults(self, declared: declare.Method) -> Values:
         """Tells the bigram the size of the vocabulary."""
         return {"vocabulary_size": len(self.request.data.words)} if declared is declare.of(bigram) else {}

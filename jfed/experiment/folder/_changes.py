@@ -57,7 +57,7 @@ def check(cell: Cell, stored: Description, current: Description, *, accept: bool
     of_noise = ("privacy", "secret", *(("epsilon", "delta", "cohort", "num_clients") if has_own_noise else ()))
     can_continue &= cell.private is None and not any(change.partition(" was")[0] in of_noise for change in changes)
     revised = _revisions.since(old.revisions, new.revisions)
-    is_void = _revisions.since(old.revisions, new.revisions, lambda row: row.voids_epsilon)
+    is_void = _revisions.since(old.revisions, new.revisions, lambda row: row.is_final)
     can_continue = (can_continue or not changes) and not is_void
     listed = changes + revised + ([] if changes else _doubts_of_code(cell, stored, current))
     if listed and not (accept and can_continue):

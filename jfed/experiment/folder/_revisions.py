@@ -28,7 +28,7 @@ class Revision(NamedTuple):
     change: str  # follows the name of a function in a sentence
     applies: Callable[[Cell, Set[str]], bool] = lambda cell, used: True  # False for runs whose results are the same
     is_shared: bool = False  # whether it applies to all methods of a setting alike, and so to those of earlier calls
-    voids_epsilon: bool = False  # whether stored runs would be shown with a guarantee that they lack, so none can go on
+    is_final: bool = False  # whether no run can go on, since its epsilon or the scale of its inputs would be wrong
 
 
 def _has_smaller_delta(cell: Cell, used: Set[str]) -> bool:
@@ -58,23 +58,29 @@ def _gets_bytes(cell: Cell, used: Set[str]) -> bool:
 
 
 def _has_own_signs(cell: Cell, used: Set[str]) -> bool:
-    return "own" in str(described(cell.values.get("uplink")))
+    return any("own" in str(described(cell.values.get(name))) for name in ("uplink", "downlink", "compressor"))
 
 
 def _has_noise(cell: Cell, used: Set[str]) -> bool:
     return "aggregate.flame" in used or "noise" in str(described(cell.values.get("aggregator")))
 
 
+def _has_16_bits(cell: Cell, used: Set[str]) -> bool:
+    params = jax.tree.leaves(jax.eval_shape(cell.model.init, jax.random.key(0)))
+    return any(x.dtype.name in ("float16", "bfloat16") for x in params)
+
+
 _OF_ALL = "run.compare"
 
 REVISIONS = (
-    Revision(_OF_ALL, 7, "has a default delta of at most 1e-5", _has_smaller_delta, voids_epsilon=True),
+    Revision(_OF_ALL, 7, "has a default delta of at most 1e-5", _has_smaller_delta, is_final=True),
     Revision(
         _OF_ALL,
         20,
         "fits scaling, missing values and categories without the test examples",
         lambda cell, _: cell.clients.are_fitted,
         is_shared=True,
+        is_final=True,
     ),
     Revision(
         _OF_ALL,
@@ -86,9 +92,14 @@ REVISIONS = (
     Revision("algorithms.fedbn", 2, "keeps scale and bias of every BatchNorm at the clients", _has_unnamed_norms),
     Revision("systems.oort", 2, "scales, cuts off and explores as its authors' code does"),
     Revision(_OF_ALL, 30, "scales images of bytes to [0, 1] for its small models", _gets_bytes, True),
-    Revision("compress.rand_k", 2, "sends seeds that give away no key, and so draws other numbers"),
+    Revision(
+        "compress.rand_k compress.drive compress.eden",
+        2,
+        "sends seeds that give away no key, and so draws other numbers",
+    ),
     Revision("compress.rotate", 2, "sends seeds that give away no key, and so draws other numbers", _has_own_signs),
     Revision("aggregate.flame aggregate.norm_clipping", 2, "draws noise that no other transform has", _has_noise),
+    Revision("compress.error_feedback compress.ef21 compress.momentum_correction", 2, "sends 16 bits", _has_16_bits),
 )
 
 

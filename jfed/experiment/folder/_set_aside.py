@@ -8,6 +8,7 @@ from pathlib import Path
 
 from jfed import messages, report
 from jfed._storage import _files, migrate
+from jfed.experiment._workloads.data import encoding
 from jfed.experiment.folder import _caption, _config, _folder
 from jfed.report._cells import Plan, key_of
 from jfed.report._label_words import read_words
@@ -32,9 +33,9 @@ def move(out: Path, folders: Mapping[tuple[str, str], Path]) -> None:
         return
     for plan in plans:
         _folder.require_idle(plan)
-    target = out / _folder.SET_ASIDE / str(1 + max((int(folder.name) for folder in comparisons(out)), default=0))
-    target.mkdir(parents=True, exist_ok=True)
-    _files.write(target / "config.json", (out / "config.json").read_bytes())
+    target = _next_folder(out)
+    for name in "config", *encoding.OF_DATA:  # kept models may have no other encoding
+        _files.copy_files(out / f"{name}.json", target / f"{name}.json")
     _keep_config(out, target, {plan.method for plan in plans})
     kind, words = about.get("result", "last"), read_words(about)
     caption = _caption.caption(plans, about["last"], kind=kind, words=words, metric=about["metric"])
@@ -46,7 +47,12 @@ def move(out: Path, folders: Mapping[tuple[str, str], Path]) -> None:
 
 
 def _former(out: Path) -> list[Path]:
-    return list(filter(migrate.has_former_rules, [out, *(plan.folder for plan in _folder.read_index(out)[0])]))
+    """The folder of a comparison and those of its cells, also of unlisted ones, if they began under former rules."""
+    return list(filter(migrate.has_former_rules, [out, *_cells(out)]))
+
+
+def _cells(out: Path) -> list[Path]:
+    return sorted(path.parent for path in out.glob("*/config.json"))
 
 
 def has_former_runs(out: Path) -> bool:
@@ -55,20 +61,40 @@ def has_former_runs(out: Path) -> bool:
 
 
 def check_rules(out: Path, *, retrains: bool) -> None:
-    """Refuses to continue such a comparison."""
-    for folder in [] if retrains else _former(out):
-        migrate.refuse_former_rules(folder, "Give --retrain-changed or retrain_changed=True, which sets its runs aside")
+    """Refuses to continue such a comparison, and to set aside what is no comparison."""
+    for folder in _former(out):
+        if not (out / "cells.json").exists():
+            migrate.refuse_former_rules(folder)
+        if not retrains:
+            migrate.refuse_former_rules(folder, "Give --retrain-changed or retrain_changed=True, which sets it aside")
 
 
 def move_all(out: Path) -> None:
-    """Sets all runs of such a comparison aside, since no new one could stand beside them."""
+    """Sets such a comparison aside whole, since no new run could stand beside its runs.
+
+    Its files are copied first, so a process that is killed loses nothing; the next one moves what is left.
+    """
     with _folder.locked(out):
-        if has_former_runs(out):  # unless another job has been quicker
-            index, _ = _folder.read_index(out)
-            move(out, {key_of(plan): plan.folder for plan in index if plan.folder.exists()})
-            (out / _config.FILE).unlink(missing_ok=True)
-            (out / "cells.json").unlink(missing_ok=True)
-            migrate.renew(out)
+        if not has_former_runs(out):  # another job has been quicker
+            return
+        for plan in _folder.read_index(out)[0]:
+            _folder.require_idle(plan)
+        target, cells, code = _next_folder(out), _cells(out), {_folder.for_code(out), _folder.CODE_BESIDE_A_CELL}
+        for path in out.iterdir():
+            if path.is_file() or path.name in code:
+                _files.copy_files(path, target / path.name)
+        for cell in cells:
+            _files.move_folder(cell, target / cell.name)
+        migrate.renew(out)
+        for name in _config.FILE, "jfed_warnings.json", "cells.json":
+            (out / name).unlink(missing_ok=True)
+    messages.note(f"All methods will be trained anew. The earlier comparison has been moved to {target}")
+
+
+def _next_folder(out: Path) -> Path:
+    target = out / _folder.SET_ASIDE / str(1 + max((int(folder.name) for folder in comparisons(out)), default=0))
+    target.mkdir(parents=True, exist_ok=True)
+    return target
 
 
 def _keep_config(out: Path, target: Path, labels: set[str]) -> None:

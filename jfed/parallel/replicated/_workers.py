@@ -280,7 +280,7 @@ def _by_uplink(where: str, workers: Workers, all_reduce: Callable | None, uplink
     if workers.sharing > 1:
         uplink = _with_mean_over_all(uplink)
     if all_reduce is None:
-        link = optax.with_extra_args_support(optax.chain(uplink, compressed.averaged(workers.axis_name)))
+        link = _optimizer.transform_of(where, "uplink", optax.chain(uplink, compressed.averaged(workers.axis_name)))
     else:
         link = all_reduced(uplink, workers.axis_name, all_reduce_of(where, all_reduce))
 

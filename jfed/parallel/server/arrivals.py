@@ -1,7 +1,7 @@
 """Order and times of gradients at a parameter server: simulated from workers' speeds, or recorded.
 
 Arrivals do not depend on the training, so they are data: `simulated` draws them, with a queue of events inside the
-compiled program; `recorded` replays a `Trace` of a simulation or of real processes (`jfed.parallel.parameter_server`).
+compiled program; `recorded` replays a `Trace` of a simulation or of real processes (`parameter_server`).
 
 Source: bounded staleness, Ho et al. 2013, "More effective distributed ML via a stale synchronous parallel parameter
 server" (NeurIPS).

@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # the readers load on first use
 
 FILE = "encoding.json"
 RULES = "rules.json"
-_OF_DATA = ("rules", "data", "vocabulary", "words", "classes")  # JSON files of a comparison
+OF_DATA = ("rules", "data", "vocabulary", "words", "classes")  # JSON files of a comparison
 
 
 class Encoding(NamedTuple):
@@ -135,7 +135,7 @@ def of_comparison(folder: Path) -> Encoding:
 def description(folder: Path) -> dict[str, Any]:
     """The files about the data of a run by their names, from the nearest folder at or above its own that has any."""
     for one in _upwards(folder):
-        if names := [name for name in _OF_DATA if (one / f"{name}.json").exists()]:
+        if names := [name for name in OF_DATA if (one / f"{name}.json").exists()]:
             return {name: _files.read_json(one / f"{name}.json") for name in names}
     return {}
 
