@@ -16,7 +16,6 @@ import importlib.util
 import os
 import runpy
 import sys
-import threading
 import time
 import warnings
 from pathlib import Path
@@ -38,7 +37,7 @@ import peer_methods
 import problem
 import reduces
 import unequal_clients
-from helpers import diloco_methods, own_models, shares, small_graphs, tiny_models
+from helpers import diloco_methods, own_models, small_graphs, tiny_models
 from jax.experimental import topologies
 
 from jfed import (
@@ -306,16 +305,12 @@ def main():
     parser.add_argument("--every-case", action="store_true")
     parser.add_argument("--targets", nargs="+", choices=list(PLATFORMS), default=list(PLATFORMS))
     parser.add_argument("--dtypes", nargs="+", choices=["float32", "bfloat16"], default=["float32", "bfloat16"])
-    parser.add_argument("--share", type=shares.parse, default="1/1", metavar="K/N", help="share K of N of the programs")
-    parser.add_argument("--seconds", type=float, help="stop after this time, even while a program compiles")
-    parser.add_argument("--shuffle", metavar="SEED", help="shuffle the programs, so that --seconds skips other ones")
     options = parser.parse_args()
     programs = {
         f"{kind}: {name}": functools.partial(make, name)
         for kind, (make, rows, usual) in KINDS.items()
         for name in [*usual, *(rows if options.every_case or options.words else ())]
         if not options.words or any(word in f"{kind}: {name}" for word in options.words)
-        if options.share.holds(f"{kind}: {name}")
     }
     gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
     warnings.filterwarnings("ignore", "training in half precision")
@@ -326,13 +321,7 @@ def main():
         for dtype in options.dtypes
         if dtype == "float32" or title not in ONLY_FLOAT32
     ]
-    if options.shuffle:
-        cases.sort(key=lambda case: shares.checksum(f"{options.shuffle} {case}"))
-    outcomes = dict.fromkeys(cases, "skipped for lack of time")
-    if options.seconds is not None:
-        timer = threading.Timer(options.seconds, lambda: os._exit(summarise(outcomes)))  # XLA cannot be interrupted
-        timer.daemon = True
-        timer.start()
+    outcomes = {}
     for title, target, dtype in cases:
         print(f"{title}, {target}, {dtype}: ", end="", flush=True)
         began, cause = time.process_time(), ""

@@ -7,7 +7,6 @@ import gc
 import os
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -36,15 +35,15 @@ import jax
 import numpy as np
 import one_device
 import pytest
-from helpers import shares
 
 jax.config.update("jax_numpy_rank_promotion", "raise")
 jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read them
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
 HERE = Path(__file__).parent
-BEGAN = time.monotonic()
-TIME_IS_OVER = "--seconds are over"
+LEFT_OUT = {
+    (file, name) for file, *names in map(str.split, (HERE / "left_out.txt").read_text().splitlines()) for name in names
+}
 collect_ignore = ["accelerators.py", "drawn_rounds.py"]  # scripts that set their own environment
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
@@ -99,20 +98,6 @@ def group_of(item):
     return next((mark.args[0] for mark in item.iter_markers("xdist_group")), "")
 
 
-def unit_of(item):
-    """Returns a name that is common to the tests that lie in one share because they share programs.
-
-    These are the tests of a group; else a file's default tests; else its slow tests of one case, such as `[krum]`. A
-    file's slow cases are divided, since some files have enough of them to fill a share.
-    """
-    file = item.nodeid.partition("::")[0]
-    if group_of(item):
-        return f"{file} group {group_of(item)}"
-    if "slow" not in item.keywords:
-        return file
-    return f"{file} case {item.callspec.id}" if hasattr(item, "callspec") else item.nodeid
-
-
 def below_tests(path):
     return Path(os.path.relpath(path, HERE)).as_posix()
 
@@ -122,40 +107,17 @@ def is_long(item):
     return not essentials.holds(below_tests(item.path), item.name)
 
 
-def share_of(config):
-    """Returns the share of the tests that the command asks for."""
-    try:
-        return shares.parse(config.option.share)
-    except ValueError as error:
-        raise pytest.UsageError(error) from None
-
-
 def pytest_configure(config):
-    """Makes tests strict, as `JFED_STRICT` does for the programs that they start, and refuses a wrong share at once."""
+    """Makes tests strict, as `JFED_STRICT` does for the programs that they start."""
     config.addinivalue_line("filterwarnings", "error::jfed.messages.ResultInDoubt")
-    share_of(config)
-    if config.option.shuffle or not runs_long_tests(config):
+    if not runs_long_tests(config):
         config.option.loadscopereorder = False  # xdist would begin with the files that have the most cases
 
 
 def pytest_addoption(parser):
     parser.addoption("--long", action="store_true", help="also run the tests that are not in essentials.py")
     parser.addoption("--every-case", action="store_true", help="run the slow cases too")
-    parser.addoption("--seconds", type=float, help="skip the tests that have not begun after this time")
-    parser.addoption("--share", default="1/1", metavar="K/N", help="run share K of N of the selected tests")
-    parser.addoption("--shuffle", metavar="SEED", help="shuffle the files, so that --seconds skips other ones")
-
-
-def pytest_runtest_setup(item):
-    if item.config.option.seconds and time.monotonic() - BEGAN > item.config.option.seconds:
-        pytest.skip(TIME_IS_OVER)
-
-
-def pytest_terminal_summary(terminalreporter, config):
-    """Says how many tests the time limit has cost, apart from those that skip for another reason."""
-    if config.option.seconds:
-        late = [report for report in terminalreporter.stats.get("skipped", []) if TIME_IS_OVER in str(report.longrepr)]
-        terminalreporter.write_line(f"{len(late)} tests skipped for lack of time")
+    parser.addoption("--further", action="store_true", help="run the tests that CI adds to those of essentials.py")
 
 
 def runs_slow_cases(config):
@@ -166,7 +128,7 @@ def runs_slow_cases(config):
 
 def runs_long_tests(config):
     """Returns whether the command asks for more than the essentials, by `--long`, by a path or by slow cases."""
-    return bool(config.option.long or config.option.file_or_dir) or runs_slow_cases(config)
+    return bool(config.option.long or config.option.further or config.option.file_or_dir) or runs_slow_cases(config)
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -182,20 +144,22 @@ def pytest_itemcollected(item):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Leaves out other shares and unwanted tests, orders the files, and puts tests that share programs side by side."""
-    share, with_slow_cases = share_of(config), runs_slow_cases(config)
+    """Leaves out unwanted tests, orders the files, and puts tests that share programs side by side."""
+    with_slow_cases = runs_slow_cases(config)
 
     def is_wanted(item):
         if is_long(item) and not runs_long_tests(config):
             return False
-        return share.holds(unit_of(item)) and (with_slow_cases or "slow" not in item.keywords)
+        if config.option.further and (
+            not is_long(item) or (below_tests(item.path), item.name.partition("[")[0]) in LEFT_OUT
+        ):
+            return False
+        return with_slow_cases or "slow" not in item.keywords
 
     config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
     items[:] = filter(is_wanted, items)
     paths = list(dict.fromkeys(item.path for item in items))
-    if config.option.shuffle:
-        paths.sort(key=lambda path: shares.checksum(f"{config.option.shuffle} {path.name}"))
-    elif not runs_long_tests(config):
+    if not runs_long_tests(config):
         paths.sort(key=lambda path: essentials.place_of(below_tests(path)))
     places = {path: place for place, path in enumerate(paths)}
     items.sort(key=lambda item: (places[item.path], group_of(item)))

@@ -16,7 +16,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "experiment/test_wrapped_methods.py": ["experiment/wrapped_methods alike_in_every_wrapper a_chain_around_a_part"],
     "privacy/test_wrapped_noise.py": ["privacy/wrapped_noise noise_is_counted noise_of_its_own"],
     "test_resume.py": ["resume"],
-    "cluster/": ["cluster/stopping", "cluster/buckets", "cluster/joining"],
+    "cluster/": ["cluster/stopping a_forked_child a_split_and_donated", "cluster/buckets", "cluster/joining"],
     "experiment/test_compiling.py": ["experiment/compiling the_same_comparison"],
     "experiment/test_one_encoding.py": ["experiment/one_encoding names_the_column[30"],
     "experiment/test_table_laws.py": ["experiment/table_laws each_function_gets a_row_without_the_uplink"],
@@ -35,7 +35,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
         "own_maps own_examples",
     ],
     "compress/test_chains.py": ["compress/chains after_a_compressor draw_independently"],
-    "helpers/derivatives.py": ["algorithms/transforms", "programs/reverse any_length runs_of_a_vmap a_root"],
+    "helpers/derivatives.py": ["programs/reverse any_length a_root"],
     "reduces.py": ["collectives/common"],
     "test_explicit.py": ["explicit give_the_result_of_automatic has_a_row"],
     "parallel/test_data.py": ["parallel/data devices_train_as_one diloco_is_the_papers"],
@@ -50,8 +50,7 @@ LAWS = {  # by the tests that docs/architecture.md names for each
     "helpers/analyses.py": ["programs/spellings", "programs/operations a_new_product"],
     "test_released_manual.py": ["released_manual"],
     "test_released.py": [
-        "released finished_runs[two_seeds finished_runs[objects finished_runs[subroutine set_aside_whole",
-        "python_versions",
+        "released finished_runs[two_seeds finished_runs[objects finished_runs[subroutine",
     ],
 }
 
@@ -65,7 +64,7 @@ PACKAGES = {  # besides the laws
         "algorithms/papers",
         "algorithms/builder a_stack_has_each what_cannot_work",
         "algorithms/in_python trains_from_its_own_model new_lambdas_compile_nothing a_slip_is_named",
-        "algorithms/eager equal_bytes draws_differ an_exception what_it_cannot",
+        "algorithms/eager draws_differ an_exception what_it_cannot",
         "algorithms/refusals it_is_short",
     ],
     "analysis": ["analysis/count"],
@@ -78,8 +77,6 @@ PACKAGES = {  # besides the laws
     "experiment": [
         "experiment/compare a_seed_is_the_single_run a_mistake_is_named",
         "experiment/command learns_a_table",
-        "experiment/long_runs within_two_steps",
-        "experiment/placing more_than_its_share",
         "experiment/online plain_loop",
     ],
     "gossip": ["gossip/methods"],

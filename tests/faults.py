@@ -2,7 +2,6 @@
 
     python tests/faults.py               # all, one on each core
     python tests/faults.py gossip mesh   # those whose name or file contains one of the words
-    python tests/faults.py --share 7/20  # a twentieth, as in a run of CI
 
 The faults are listed in `tests/planted/`. A fault is found if a test fails with it and passes without it. Run this
 before and after you make tests shorter: no fault that they found may be missed afterwards.
@@ -16,13 +15,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 import planted
-from helpers import shares
 from planted import Fault
 
 ROOT = Path(__file__).parents[1]
@@ -61,8 +58,8 @@ def plant(fault: Fault, folder: Path) -> None:
     (folder / fault.file).write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
 
 
-def run_tests(selection: list[str], *, fault: Fault | None, deadline: float | None) -> Run:
-    """Runs tests in a new copy until one fails. Raises `subprocess.TimeoutExpired` at the deadline."""
+def run_tests(selection: list[str], *, fault: Fault | None) -> Run:
+    """Runs tests in a new copy until one fails."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
         folder = Path(name)
         copy_project(folder)
@@ -78,17 +75,16 @@ def run_tests(selection: list[str], *, fault: Fault | None, deadline: float | No
             env=os.environ | {"PYTHONPATH": name},
             capture_output=True,
             text=True,
-            timeout=None if deadline is None else deadline - time.monotonic(),
         )
         last_test = (folder / "last_test.txt").read_text(encoding="utf-8")
     return Run(ran.returncode, last_test, ran.stdout[-2000:] + ran.stderr[-2000:])
 
 
-def failing_tests(fault: Fault, deadline: float | None) -> list[str]:
+def failing_tests(fault: Fault) -> list[str]:
     """Pytest's arguments for the first of the fault's tests that fails or crashes with it; empty if all pass."""
     for cases in ("not slow", "slow"):
         selection = [*fault.tests.split(), "-m", cases]
-        run = run_tests(selection, fault=fault, deadline=deadline)
+        run = run_tests(selection, fault=fault)
         if run.code == 1 or run.code < 0:
             return [run.last_test] if run.last_test else selection  # an import may fail before any test
         if run.code not in (0, 5):  # 5: there is no such case
@@ -96,43 +92,28 @@ def failing_tests(fault: Fault, deadline: float | None) -> list[str]:
     return []
 
 
-def outcome(fault: Fault, deadline: float | None) -> str:
-    """Returns "found", "MISSED", "BROKEN" if the test also fails without the fault, or "skipped" at the deadline."""
-    if deadline is not None and time.monotonic() >= deadline:
-        return "skipped"
-    try:
-        failing = failing_tests(fault, deadline)
-        if not failing:
-            return "MISSED"
-        control = run_tests(failing, fault=None, deadline=deadline)
-    except subprocess.TimeoutExpired:
-        return "skipped"
+def outcome(fault: Fault) -> str:
+    """Returns "found", "MISSED", or "BROKEN" if the test also fails without the fault."""
+    failing = failing_tests(fault)
+    if not failing:
+        return "MISSED"
+    control = run_tests(failing, fault=None)
     if control.code == 0 or (control.code == 5 and len(failing) > 1):  # a selection may hold no case
         return "found"
     print(f"{' '.join(failing)} also fails without the fault {fault.name!r}:\n{control.output}", file=sys.stderr)
     return "BROKEN"
 
 
-def chosen(words: list[str], share: shares.Share) -> list[Fault]:
-    """The faults of a share whose name or file contains one of the words, if there are words."""
-    named = [fault for fault in FAULTS if not words or any(word in f"{fault.name} {fault.file}" for word in words)]
-    return [fault for fault in named if share.holds(fault.name)]
+def chosen(words: list[str]) -> list[Fault]:
+    """The faults whose name or file contains one of the words, if there are words."""
+    return [fault for fault in FAULTS if not words or any(word in f"{fault.name} {fault.file}" for word in words)]
 
 
 def main(arguments: list[str]) -> int:
     """Prints a line for each fault; returns the number of those that are missed or whose test is broken."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("words", nargs="*", help="only the faults whose name or file contains one of these")
-    parser.add_argument("--share", default="1/1", metavar="K/N", help="only share K of N")
-    parser.add_argument("--seconds", type=float, help="skip the faults that are not decided after this time")
-    parser.add_argument("--shuffle", metavar="SEED", help="shuffle the faults, so that --seconds skips other ones")
-    options = parser.parse_args(arguments)
-    try:
-        faults = chosen(options.words, shares.parse(options.share))
-    except ValueError as error:
-        parser.error(str(error))
-    if options.shuffle:
-        faults.sort(key=lambda fault: shares.checksum(f"{options.shuffle} {fault.name}"))
+    faults = chosen(parser.parse_args(arguments).words)
     of_pytorch = [fault for fault in faults if fault.tests.startswith("tests/pytorch")]
     if of_pytorch and not importlib.util.find_spec("torch"):
         faults = [fault for fault in faults if fault not in of_pytorch]
@@ -140,13 +121,12 @@ def main(arguments: list[str]) -> int:
     for program in sorted({fault.needs for fault in faults if fault.needs and not shutil.which(fault.needs)}):
         faults = [fault for fault in faults if fault.needs != program]
         print(f"{program} is not installed, so the faults that need it are left out")
-    deadline = None if options.seconds is None else time.monotonic() + options.seconds
     counts: collections.Counter[str] = collections.Counter()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        for fault, result in zip(faults, pool.map(lambda fault: outcome(fault, deadline), faults), strict=True):
+        for fault, result in zip(faults, pool.map(outcome, faults), strict=True):
             print(f"{result:7} {fault.file}: {fault.name}", flush=True)
             counts[result] += 1
-    print(f"{counts['found']} of {len(faults)} faults found, {counts['skipped']} skipped for lack of time")
+    print(f"{counts['found']} of {len(faults)} faults found")
     return counts["MISSED"] + counts["BROKEN"]
 
 

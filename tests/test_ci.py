@@ -1,28 +1,12 @@
-"""Every stage of `.ci/run` has a name and gets its turn."""
+"""`.ci/run` takes the same stages on every commit, and the manual names them."""
 
-import os
 import re
 import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-STAGES = set(re.findall(r"^stage_(\w+)\(\)", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE))
-
-
-def run(*arguments, share=1):
-    env = os.environ | {"CI_SHARE": str(share)}
-    return subprocess.run(["bash", ROOT / ".ci/run", *arguments], env=env, capture_output=True, text=True, timeout=60)
-
-
-def stages_of(share):
-    always, _, turns = (line.partition(": ")[2].split() for line in run("--list", share=share).stdout.splitlines())
-    return {*always, *turns}
-
-
-def test_seven_commits_in_a_row_take_every_stage_and_each_takes_the_five_of_every_run():
-    runs = [stages_of(share) for share in range(100, 107)]
-    assert set.union(*runs) == STAGES
-    assert set.intersection(*runs) == {"readme", "lint", "types", "names", "change"}
+SCRIPT = (ROOT / ".ci/run").read_text(encoding="utf-8")
+STAGES = set(re.findall(r"^stage_(\w+)\(\)", SCRIPT, re.MULTILINE))
 
 
 def test_the_manual_names_every_stage():
@@ -31,5 +15,10 @@ def test_the_manual_names_every_stage():
 
 
 def test_an_unknown_stage_is_refused_with_the_names_of_all():
-    refused = run("lint", "lnit")
+    refused = subprocess.run(["bash", ROOT / ".ci/run", "lint", "lnit"], capture_output=True, text=True, timeout=60)
     assert refused.returncode == 2 and STAGES <= set(re.findall(r"\w+", refused.stderr))
+
+
+def test_every_test_that_ci_leaves_out_exists():
+    for file, *names in map(str.split, (ROOT / "tests/left_out.txt").read_text(encoding="utf-8").splitlines()):
+        assert {*names} <= {*re.findall(r"def (test_\w+)", (ROOT / "tests" / file).read_text(encoding="utf-8"))}, file

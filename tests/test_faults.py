@@ -2,7 +2,6 @@
 
 import faults
 import pytest
-from helpers import shares
 
 
 def test_each_fault_changes_one_line_and_names_tests():
@@ -30,17 +29,6 @@ def test_the_word_that_selects_the_tests_of_a_fault_still_occurs_in_them_or_in_a
         return not any(selection.partition("[")[0] in text for text in (*texts, tables))
 
     assert not [fault.name for fault in faults.FAULTS if is_stale(fault)]
-
-
-def test_the_shares_hold_each_fault_once_and_keep_it_when_another_is_added(monkeypatch):
-    def divided():
-        return [faults.chosen([], shares.Share(number, 20)) for number in range(1, 21)]
-
-    before = divided()
-    assert all(before) and sorted(sum(before, [])) == sorted(faults.FAULTS)
-    new = faults.Fault("a new fault", "", "", "", "")
-    monkeypatch.setattr(faults, "FAULTS", [new, *faults.FAULTS])
-    assert [[fault for fault in share if fault != new] for share in divided()] == before
 
 
 @pytest.fixture
@@ -92,10 +80,3 @@ def test_only_the_test_that_failed_runs_without_the_fault(project, tmp_path):
     project("3 * x")
     assert faults.main([]) == 0
     assert log.read_text().splitlines() == ["0 0", "1 3", "1 2"]
-
-
-@pytest.mark.parametrize("seconds", ["0", "1"])
-def test_a_fault_that_is_not_decided_in_time_is_counted_as_skipped(project, capsys, seconds):
-    project("time.sleep(60)")
-    assert faults.main(["--seconds", seconds]) == 0
-    assert capsys.readouterr().out.endswith("0 of 1 faults found, 1 skipped for lack of time\n")

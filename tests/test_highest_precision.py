@@ -1,6 +1,7 @@
 """The kit's own products ask for the highest precision; by default a TPU rounds to bfloat16, and an A100 to TF32."""
 
 import functools
+import types
 from pathlib import Path
 
 import jax
@@ -15,7 +16,7 @@ from helpers.transforms import common_tests
 
 import jfed
 from jfed import aggregate, algorithms, clients, compress, gossip, incentives, models, privacy, vertical
-from jfed._jax import bodies, compatibility
+from jfed._jax import bodies
 from jfed.algorithms.non_iid.ccvr import calibrate_head
 from jfed.local import regularisers, unlabelled
 from jfed.run import probe
@@ -134,7 +135,8 @@ QUICK = ["function kfed", "function input_of", "function clip_gradient", "functi
 
 @pytest.mark.parametrize("name", cases(*QUICK, further=[name for name in PROGRAMS if name not in QUICK]))
 def test_only_the_models_own_products_may_round(name, monkeypatch):
-    monkeypatch.setattr(compatibility, "INLINE", False)  # inlined operations take the line of their caller
+    # Inlined operations would take the line of their caller.
+    monkeypatch.setattr(jax, "Inline", types.SimpleNamespace(JAX_EARLY=False))
     assert not {(file, line) for file, line in rounding(PROGRAMS[name]()) if file not in MAY_ROUND}
 
 

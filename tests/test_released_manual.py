@@ -45,7 +45,7 @@ def test_every_command_is_still_one_of_the_manual():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", filter(has_changed, PAGES + NOTEBOOKS), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", [*filter(has_changed, PAGES + NOTEBOOKS)], ids=lambda path: path.name)
 def test_an_example_that_has_since_changed_runs_unedited(path, tmp_path):
     code = path.read_text(encoding="utf-8") if path.suffix == ".py" else "\n".join(manual.blocks(path))
     code = code.replace("distilbert/distilgpt2", str(tiny_models.FOLDER / "gpt2"))

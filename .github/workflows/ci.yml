@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0  # the history chooses the turns, the change, and the files whose types are checked
+          fetch-depth: 0  # the history chooses the files whose types are checked
       - uses: actions/setup-python@v6
         with:
           python-version: |
@@ -23,8 +23,6 @@ jobs:
             3.14
             3.15
       - run: .ci/run
-        env:
-          CI_BASE: ${{ github.event.pull_request.base.sha }}  # empty for a push, whose change is its recent commits
 
   manual:
     runs-on: ubuntu-latest

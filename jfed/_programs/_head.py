@@ -146,7 +146,8 @@ def _given(params: Tree, x: Tree) -> list[_Sources]:
 class _Layers(passes.Analysis[_Sources]):
     """A layer is any operation in which a kernel meets activations. An unknown one may hold several."""
 
-    keep = (bodies.PlainForm,)
+    def __init__(self, keep: bodies.Kinds = ()):
+        self.keep = (bodies.PlainForm, *keep)
 
     def constant(self, array: Any) -> _Sources:
         return _Sources()

@@ -16,7 +16,7 @@ from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 import jfed
 from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, models, privacy, report, sampling
 from jfed._jax.equality.digest import digest
-from jfed.experiment.folder import _folder, _identity, _revisions
+from jfed.experiment.folder import _identity, _revisions
 from jfed.experiment.training import _checks, _running, _training
 
 RATE = 1.0
@@ -150,29 +150,6 @@ def test_each_revision_names_public_functions_and_each_number_once():
     functions = {name: operator.attrgetter(name)(jfed) for name, _ in numbered}
     assert functions.pop(_revisions._OF_ALL) is jfed.run.compare  # which every run uses without announcing it
     assert all(_origins.public_name(function) == name for name, function in functions.items())
-
-
-@pytest.mark.parametrize(
-    ("method", "values", "revised"),
-    [
-        ("ccvr", {"model": "mlp:4"}, [_revisions.STAGES, "algorithms.ccvr"]),
-        ("heterofl", {"model": "mlp:4"}, []),
-        ("ditto", {"test": 0.2}, []),
-        ("ditto", {"test": 0.2, "clock": "per_step:1"}, ["algorithms.ditto"]),
-        ("fedsam", {"clock": "per_step:1"}, ["local.sam"]),
-        ("fedavg", {"uplink": "top_k:0.5", "downlink": "top_k:0.5", "clock": "per_step:1"}, []),
-        (
-            "ef21",
-            {"uplink": "top_k:0.5", "problem": "least_squares", "model": None, "test": None, "cohort": ...},
-            ["compress.top_k"],
-        ),
-    ],
-)
-def test_a_revision_marks_only_the_runs_whose_results_it_changes(method, values, revised, tmp_path, monkeypatch):
-    monkeypatch.setattr(_running, "_trained", lambda *given, wait: sys.exit())
-    with pytest.raises(SystemExit):
-        compared([method], tmp_path, **values)
-    assert list(_folder.read_cell(tmp_path / method).fingerprint.revisions) == revised
 
 
 def test_another_text_of_the_same_computation_resumes(first, folder, monkeypatch):

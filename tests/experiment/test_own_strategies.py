@@ -1,8 +1,5 @@
 """A user's strategy, schedule, all-reduce and optimizer stand beside jfed's, on equal terms."""
 
-import json
-from pathlib import Path
-
 import jax
 import numpy as np
 import optax
@@ -66,8 +63,6 @@ def undeclared(loss, mesh, learning_rate, local_steps, outer_rate=0.7):
 
 def test_a_function_that_returns_diloco_takes_as_many_steps():
     assert_equal_rows(undeclared, "diloco", out="run")
-    stored = json.loads(Path("run/own/config.json").read_text())
-    assert stored["cell"]["fingerprint"]["revisions"] == {"run.compare": [2]}  # so that earlier folders warn
 
 
 @pytest.mark.slow

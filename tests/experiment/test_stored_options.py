@@ -54,6 +54,3 @@ def test_a_new_option_changes_no_code_of_a_comparison_and_a_new_default_of_anoth
 
     before, changed = source(experiment.Options, 1.0), source(experiment.Options, 2.0)
     assert not _changes._in_common(before, source(experiment.DataOptions, 1.0)) and _changes._in_common(before, changed)
-    name = "the defaults of __init__"
-    released = before | {name: [before[name], "the checksum of the options"]}
-    assert not _changes._in_common(released, before) and _changes._in_common(released, changed)

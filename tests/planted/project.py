@@ -87,25 +87,4 @@ FAULTS = [
         "| top_k |",
         "tests/test_readme.py -k has_an_entry",
     ),
-    Fault(
-        "shares: shares overlap",
-        "tests/helpers/shares.py",
-        "== self.number - 1",
-        "<= self.number - 1",
-        "tests/test_shares.py -k exactly_one",
-    ),
-    Fault(
-        "shares: a group of tests is torn apart",
-        "tests/conftest.py",
-        "    if group_of(item):",
-        "    if False:",
-        "tests/test_shares.py -k stay_together",
-    ),
-    Fault(
-        "shares: a file's slow cases all lie in one share",
-        "tests/conftest.py",
-        '    if "slow" not in item.keywords:',
-        "    if True:",
-        "tests/test_shares.py -k stay_together",
-    ),
 ]

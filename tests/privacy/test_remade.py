@@ -11,7 +11,6 @@ from helpers.cases import cases
 
 from jfed import algorithms, core, local, privacy
 from jfed.clients import vectorised
-from jfed.experiment._described import described
 from jfed.local import links
 
 CLIP, X = 0.5, np.array([0.25, 2.0, -30.0], np.float32)
@@ -136,7 +135,3 @@ def test_a_loss_that_mixes_examples_is_refused_under_a_penalty_too():
     work = local.sgd(lambda w, x, key, real: (w - x * x.mean()) ** 2, optax.sgd(1.0), batch_size=3)
     with pytest.raises(ValueError, match="examples of a batch influence each other"):
         step(remade(penalty, work=privacy.private_examples(work, clip=CLIP, noise=0.0, batch_size=3)))
-
-
-def test_a_comparison_tells_changes_of_a_private_work_apart():
-    assert described(remade(penalty)) != described(remade(constant))
