@@ -45,6 +45,7 @@ LEFT_OUT = {
     (file, name) for file, *names in map(str.split, (HERE / "left_out.txt").read_text().splitlines()) for name in names
 }
 collect_ignore = ["accelerators.py", "drawn_rounds.py"]  # scripts that set their own environment
+collect_ignore.append("released/eager.py")  # which needs PyTorch
 
 # Memory mappings of a process at which its programs are dropped. Linux allows 65,530, and slow cases need more room.
 MANY, MANY_WITH_SLOW_CASES = 40_000, 20_000

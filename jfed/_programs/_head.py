@@ -84,7 +84,7 @@ def head_of(model: Any, x: Tree, *, params: Tree = None) -> Callable[[str], bool
     head = output.head
     has_kernel = any(_is_matrix(x) for path, x in tree.by_path(params).items() if path in head)
     # A loop that reads the same array in each step, as a stack of layers does, has no last parameters of its own.
-    with_loop = head if has_kernel else _joined(passes.propagate(program, given, _Layers())).head
+    with_loop = head if has_kernel else _joined(passes.propagate(program, given, _Layers(_LOOPS))).head
     if with_loop > head:
         raise ValueError(
             "jfed cannot find this model's head, because the model ends in a loop, such as lax.scan, with the "

@@ -103,6 +103,7 @@ class _Meetings(passes.Analysis[_Value]):
 
 def _along_the_batch(eqn: JaxprEqn, operands: list[Rows | None]) -> list[_Value] | None:
     """The results of an operation that cuts, reorders or accumulates the rows; None for another."""
+    operand: Any = eqn.invars[0].aval
     name, rows = eqn.primitive.name, operands[0]
     if rows is None or rows.run != 1:
         return None
@@ -110,7 +111,7 @@ def _along_the_batch(eqn: JaxprEqn, operands: list[Rows | None]) -> list[_Value]
         return [_Part(eqn.params["start_indices"][rows.axis])]
     if name == "split":
         return [_Part(start) for start in np.cumsum([0, *eqn.params["sizes"][:-1]]).tolist()]
-    if not jnp.issubdtype(eqn.invars[0].aval.dtype, jnp.floating):  # integers may only route rows, and bring them back
+    if not jnp.issubdtype(operand.dtype, jnp.floating):  # integers may only route rows, and bring them back
         return None
     if name in ("rev", "sort"):
         return [_Met.MOVED, *[_Met.UNKNOWN] * (len(eqn.outvars) - 1)]
@@ -172,7 +173,7 @@ def _after_meeting(eqn: JaxprEqn, operands: list[_Value]) -> _Met | None:
 
 def _of_moved(eqn: JaxprEqn, operands: list[_Value]) -> _Met:
     kind = operations.kind(eqn)
-    if eqn.primitive.name == "slice" and eqn.invars[0].aval.ndim == 1:  # such as the largest few
+    if eqn.primitive.name == "slice" and len(eqn.params["start_indices"]) == 1:  # such as the largest few
         return _Met.MIXED
     if not kind & (Kind.ELEMENTWISE | Kind.PRODUCT):
         return _Met.UNKNOWN

@@ -191,12 +191,15 @@ def handles_noise(gradient_fn: Callable) -> Callable:
 class OwnNoise(NamedTuple):
     """The state of an uplink whose noise covers one message in a round."""
 
-    generator = _draws.NOISE  # type: ignore[misc]
+    @property
+    def generator(self) -> str:
+        """See `_draws.Drawing`."""
+        return _draws.NOISE
 
     @classmethod
     def refuse_in(cls, state: Tree, where: str, why: str, cure: str) -> None:
         """Raises a `ValueError` if an uplink with this state has such noise, which a method does not consider."""
-        if any(node.generator == cls.generator for node in nodes(state, (cls, _draws.Later))):
+        if any(node.generator == _draws.NOISE for node in nodes(state, (cls, _draws.Later))):
             raise ValueError(
                 f"{where}(...): {why}, so privacy.local_gaussian does not give its local DP guarantee. "
                 f"{cure[:1].upper()}{cure[1:]}."

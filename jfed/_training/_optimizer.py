@@ -113,7 +113,8 @@ def is_scaled_afterwards(update: Callable) -> bool:
         chain = [link for part in parts for link in links(part)]
         later = chain[chain.index(update) + 1 :] if update in chain else []
         for link in (link for link in later if getattr(link, "__code__", None) in scaling):
-            if not any(isinstance(x.cell_contents, int | float) and x.cell_contents == 1 for x in link.__closure__):
+            factors = [cell.cell_contents for cell in link.__closure__ or ()]
+            if not any(isinstance(factor, int | float) and factor == 1 for factor in factors):
                 return True
     return False
 

@@ -5,6 +5,7 @@ The `ATTRIBUTES` of a request travel as its last arrays.
 
 import struct
 import time
+from typing import Any
 
 import numpy as np
 
@@ -32,8 +33,8 @@ def request_in(message: _transport.Message) -> Request:
     arrays = _transport.unpacked(message.payload[_HEADER.size :])
     work, used = _HEADER.unpack_from(message.payload)
     texts = [x.tobytes().decode(errors="replace") for x in arrays[-len(ATTRIBUTES) :]]
-    request = Request(work.decode(errors="replace"), arrays[: -len(ATTRIBUTES)], message.number, used)
-    return request._replace(**dict(zip(ATTRIBUTES, texts, strict=False)))
+    named: dict[str, Any] = dict(zip(ATTRIBUTES, texts, strict=False))
+    return Request(work.decode(errors="replace"), arrays[: -len(ATTRIBUTES)], message.number, used, **named)
 
 
 class Teller:

@@ -58,7 +58,7 @@ def local_gaussian(*, clip: float, noise: float) -> optax.GradientTransformation
             )
         clipped, length = clip_to("local_gaussian", updates, clip)
         clipped = tree.select(jnp.isfinite(length), clipped, tree.zeros(clipped))
-        _draws.refuse_shared("local_gaussian", OwnNoise.generator)
+        _draws.refuse_shared("local_gaussian", _draws.NOISE)
         key = state.key if isinstance(state, _secrets.SecretNoise) else _draws.own_key(key, updates, state)
         drawn = normal(key, clipped, noise * clip)
         noisy = jax.tree.map(lambda u, c, e: (c + e).astype(u.dtype), updates, clipped, drawn)

@@ -347,7 +347,7 @@ def oort(count: int, losses: Losses, *, num_clients: int, speed: float = 0.3, pa
     return Selection(init, choose)
 
 
-def _quantile(values: jax.Array, among: jax.Array, share: float) -> jax.Array:
+def _quantile(values: jax.Array, among: jax.Array, share: float | jax.Array) -> jax.Array:
     """The value of some clients [C] that has this share of them below it, rounded down to whole clients."""
     count = jnp.sum(among)
     below = jnp.minimum(jnp.floor(share * count + 1e-4).astype(jnp.int32), count - 1)
