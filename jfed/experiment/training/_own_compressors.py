@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import optax
 
 from jfed import compress, messages
-from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.experiment import _by_name, _spelling
 from jfed.experiment.cell import Cell
@@ -43,7 +42,7 @@ def _check(where: str, link: Any, cell: Cell, *, is_alone: bool) -> None:
     params = jax.eval_shape(cell.model.init, jax.random.key(0))
 
     def updated(params: Tree) -> Any:
-        update = _optimizer.transform_of("compare", "uplink", link).update
+        update = optax.with_extra_args_support(link).update
         return update(params, link.init(params), params, key=jax.random.key(0), round=jnp.int32(0))
 
     try:
