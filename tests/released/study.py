@@ -1,7 +1,7 @@
 """A study with the folders of its server and its sites, and what the release predicted with each.
 
 `python tests/released/study.py FOLDER`, with a released commit and its tests on the path, wrote what `archive.py`
-packed.
+packed, without the folders `code`, whose copies of this script have the paths of a machine.
 """
 
 import json
