@@ -1,4 +1,4 @@
-"""What a function declares about itself, in one record that names the function it was made for.
+"""What a bare function, such as a loss, a sampler or the `update` of an optax transform, declares about itself.
 
 `functools.wraps` and `jax.jit` copy the record to a wrapper, which may compute something else. So what it says about
 the computation is void there, unless a wrapper of jfed calls `carry`. What it says about arguments, parameters and the
@@ -10,7 +10,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 _ATTRIBUTE = "_jfed_marks"
 
@@ -32,54 +32,57 @@ class Nodes(NamedTuple):
     made: Any = None  # the `_declaration.Made` of one method that uses the client map
 
 
+class Loss(NamedTuple):
+    """What a loss is made of: it is `criterion(apply(x), y)`, as far as these are given."""
+
+    apply: Callable | None = None
+    criterion: Callable | None = None
+    masks: Callable | None = None  # `(logits, batch) -> logits`, which it applies before its criterion
+
+
+class Reading(NamedTuple):
+    """Which examples the cohorts of a sampler read, if not all."""
+
+    rows: Callable | None = None  # only `rows(size, round)`
+    most: int | None = None  # at most so many of each client, to which it narrows the client
+
+
+class Compression(NamedTuple):
+    """What a compressed all-reduce does."""
+
+    compressor: Any = None
+    exact: Callable | None = None  # the exact all-reduce that sends alike
+    in_buckets: Callable | None = None  # its way for `collectives._buckets`
+
+
 @dataclasses.dataclass(frozen=True)
 class Interface:
     """The marks that also hold for a wrapper."""
 
     method: Any = None  # a `declare.Method`
     orders: Mapping[str, Callable] | None = None  # of a function of metrics
-    head: str | None = None  # the path of a classifier's head in its parameters
-    units: Any = None  # a model's `submodels.Layers`, or the reason why it has no sub-models
-    normalises_images: bool = False  # so its inputs must not be standardised
-    torch: Any = None  # the converted PyTorch module of a model, whose weights have their outputs first
-    graph: Any = None  # the `graphs.networks.Parts` of a graph neural network
-    members: tuple = ()  # the models among which the parameters of a `models.one_of` choose
     traits: Any = None  # of an aggregator's `update`
     view: Callable | None = None  # `(population, t) -> population`, from which a sampler draws
-    nodes: Nodes | None = None  # of a client map that sends its work to other machines, and of that work's `finish`
-    declaration: Any = None  # of an algorithm's `round`: its messages, work and needs
+    nodes: Nodes | None = None  # of a client map that sends its work to other machines
+    facts: Mapping[str, Any] | None = None  # those of its `Model` or `Algorithm`, for a new record of the same function
 
 
 @dataclasses.dataclass(frozen=True)
 class Marks(Interface):
     """All marks of a function."""
 
-    owner: Callable[[], Any] = lambda: None  # returns the function for which they were made
-    copied_from: Callable | None = None  # the function whose marks this wrapper had copied
-    features_and_logits: Callable | None = None  # computes a classifier's `apply` and the input of its head
-    inputs: Any = None  # of a model without a declared head: the shapes of a batch, with which that is searched
-    found_head: Any = None  # the result of that search
-    call: Callable | None = None  # computes `Model.call`: `(params, request, key, real)`
-    scales_bytes: bool = False  # a model divides bytes by 255
+    find_head: Callable | None = None  # of an `apply` without a declared head: `() -> is_head`, which searches once
     independent: bool = False  # the examples of a batch do not influence each other
-    made_of: tuple[Callable, Callable] | None = None  # a loss is `criterion(apply(x), y)`: (apply, criterion)
-    masks: Callable | None = None  # `(logits, batch) -> logits`, which a loss applies before its criterion
-    rows: Callable | None = None  # a sampler only takes the examples `rows(size, round)`
-    reads_rows: Callable | None = None  # of a source's `load`: `rows -> examples`, where rows count through all clients
-    start: Callable | None = None  # of a sweep's `init`: `traced seed -> (params, key, sampler)`, which replaces it
-    most_rows: int | None = None  # a sampler narrows each client to at most so many examples, and only these are read
+    made_of: Loss = Loss()
+    reads: Reading = Reading()
     private: Any = None  # how a gradient of DP-SGD was made
-    inside_clipping: bool = False  # DP-SGD must apply this change of a gradient to each example
-    for_single_examples: bool = False  # a gradient holds such a change
-    handles_noise: bool = False  # DP-SGD need not examine this change of a gradient
+    under_dp: Literal["inside clipping", "handles noise"] | None = None  # of a change of a gradient: what DP-SGD does
+    for_single_examples: bool = False  # a gradient holds a change that DP-SGD applies to each example
     local_steps: LocalSteps = LocalSteps()  # of a work's `steps`
-    stacks: bool = False  # a compressor's `encode` draws nothing and takes many kernels, so arrays may share them
-    compresses: tuple | None = None  # of a compressed all-reduce: its compressor, and the exact one that sends alike
-    in_buckets: Callable | None = None  # of a compressed ring: its way for `collectives._buckets`
+    compresses: Compression = Compression()
     rounds: bool = False  # a compressor's `update` only rounds each number, so it may get a tree in parts
     protects: Any = None  # of a summation's `encode`: a `_summands.Protection`
-    poisons: Any = None  # of a malicious work's `finish`: what its attack does to a client in plain Python
-    covered: Any = None  # of a guarantee's `spent`: a `_declaration.Covered`; of the noisy part of a mechanism: that
+    mechanism: Any = None  # the `privacy.Mechanism` whose noise it adds
     origin: Any = None  # the public call that has made it; see `_origins`
     computes_as: Callable | None = None  # it differs from that function only in speed or in the devices that it uses
 
@@ -97,19 +100,37 @@ class _Owner:
         return _Owner, (self(),)
 
 
+class _Held(NamedTuple):
+    """The attribute of a marked function."""
+
+    marks: Marks = Marks()
+    owner: Callable[[], Any] = lambda: None  # returns the function for which they were made
+    copied_from: Callable | None = None
+
+
 def of(function: Any) -> Marks:
     """The marks that hold for a function."""
-    marks = _held(function)
-    if marks.owner() is function:
+    marks = _held(function).marks
+    if are_own(function):
         return marks
-    return Marks(
-        copied_from=marks.owner(), **{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)}
-    )
+    return Marks(**{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)})
+
+
+def are_own(function: Any) -> bool:
+    """Whether marks were made for this very function."""
+    return _held(function).owner() is function
+
+
+def copied_from(function: Any) -> Callable | None:
+    """The function whose marks a wrapper has copied."""
+    held = _held(function)
+    return held.copied_from if are_own(function) else held.owner()
 
 
 def add[Function: Callable[..., Any]](function: Function, **marks: Any) -> Function:
     """Declares fields of `Marks` for a function, and returns it."""
-    setattr(function, _ATTRIBUTE, dataclasses.replace(of(function), owner=_Owner(function), **marks))
+    held = _Held(dataclasses.replace(of(function), **marks), _Owner(function), copied_from(function))
+    setattr(function, _ATTRIBUTE, held)
     return function
 
 
@@ -121,9 +142,8 @@ def carry[Function: Callable[..., Any]](inner: Callable, wrapper: Function, *nam
 def in_place_of[Function: Callable[..., Any]](inner: Callable, wrapper: Function) -> Function:
     """Declares that a wrapper computes the same as the function inside it, so all marks hold; returns the wrapper."""
     marks = of(inner)
-    setattr(
-        wrapper, _ATTRIBUTE, dataclasses.replace(marks, owner=_Owner(wrapper), computes_as=marks.computes_as or inner)
-    )
+    marks = dataclasses.replace(marks, computes_as=marks.computes_as or inner)
+    setattr(wrapper, _ATTRIBUTE, _Held(marks, _Owner(wrapper), copied_from(inner)))
     return wrapper
 
 
@@ -141,12 +161,12 @@ def behind_partial(function: Any) -> Any:
 
 def behind_declaration(value: Any) -> Any:
     """The function as its author wrote it, if a value only adds the declaration of a method; any other as it is."""
-    if not callable(value) or not isinstance(inspect.getattr_static(value, _ATTRIBUTE, None), Marks):
+    if not callable(value) or not isinstance(inspect.getattr_static(value, _ATTRIBUTE, None), _Held):
         return value
     marks = of(value)
     return marks.computes_as if marks.method is not None and marks.computes_as is not None else value
 
 
-def _held(function: Any) -> Marks:
-    marks = getattr(function, _ATTRIBUTE, None)
-    return marks if isinstance(marks, Marks) else Marks()
+def _held(function: Any) -> _Held:
+    held = getattr(function, _ATTRIBUTE, None)
+    return held if isinstance(held, _Held) else _Held()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
 from jfed import _marks
+from jfed._records import Record
 
 _is_inside = contextvars.ContextVar("is_inside", default=False)
 _listeners: contextvars.ContextVar[tuple[set[str], ...]] = contextvars.ContextVar("listeners", default=())
@@ -94,6 +95,8 @@ def _copied(value: Any) -> Any:
 
 
 def _fields(value: Any) -> tuple:
+    if isinstance(value, Record):
+        return tuple(value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return tuple(getattr(value, "__dict__", {}).values())
     return value if isinstance(value, tuple) else (value,)

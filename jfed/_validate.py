@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _interrupts, _torch
+from jfed._records import Record
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""
@@ -34,7 +35,7 @@ _PARTS: dict[str, tuple[Callable[[Any], bool], int, str]] = {
         "model with models.from_nnx, from_torch or from_pair",
     ),
     "params": (
-        lambda x: not any(map(inspect.isfunction, x if isinstance(x, tuple) else [x])),
+        lambda x: not any(map(inspect.isfunction, x if isinstance(x, tuple | Record) else [x])),
         0,
         "params must be a tree of arrays. Create them with model.init(key), or get the trained ones with "
         "method.params(state)",

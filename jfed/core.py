@@ -10,13 +10,14 @@ which is float64 under `jax_enable_x64`.
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from jfed import _machine, _sizes, _validate
+from jfed._records import Record, fact
 
 Tree = Any
 """Any pytree of arrays."""
@@ -203,7 +204,8 @@ class Shared(NamedTuple):
     machine_keys: Any = None
 
 
-class ClientWork(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class ClientWork(Record):
     """The work of ONE client in a round, written without a client axis.
 
     Attributes:
@@ -219,6 +221,9 @@ class ClientWork(NamedTuple):
       receive: (shared, client, message) -> (kept, added), without examples or the memory.
       by_example: whether the work's noise protects single examples: a step takes one gradient and looks at nothing else
         of them.
+      keeps_optimizer: whether its method must keep the state of each client's optimizer from round to round.
+      poisons: of a work with malicious clients, what their attack does to a client in plain Python.
+      nodes: of a work that is sent to other machines, what is known of them.
     """
 
     steps: Callable
@@ -230,6 +235,9 @@ class ClientWork(NamedTuple):
     send: Callable | None = None
     receive: Callable | None = None
     by_example: bool = False
+    keeps_optimizer: bool = fact(False)
+    poisons: Any = fact()
+    nodes: Any = fact()
 
 
 class ClientMap(Protocol):
@@ -277,7 +285,8 @@ class Precise(NamedTuple):
     message: Tree
 
 
-class Algorithm(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Algorithm(Record):
     """A method of distributed learning, federated or decentralised.
 
     Attributes:
@@ -285,12 +294,21 @@ class Algorithm(NamedTuple):
       round: (state, cohort, key) -> (state, metrics), one round.
       params: state -> params, the model to evaluate.
       personal: (state, id) -> params, client id's own model, where a method has such.
+      declaration: its messages, work and needs, from which jfed counts bytes, simulates time and checks privacy.
     """
 
     init: Callable
     round: Callable
     params: Callable
     personal: Callable | None = None
+    declaration: Any = fact()
+
+    def _replace(self, **changes: Any) -> Self:
+        """The same method with other functions; it inherits the declaration."""
+        replaced = super()._replace(**changes)
+        return replaced if self.declaration is None else self.declaration.passed_on(self, replaced)
+
+    __replace__ = _replace
 
 
 def make_cohort(

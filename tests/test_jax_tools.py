@@ -202,7 +202,7 @@ def declared(method):
         "calls": [call.function.__name__ for call in declaration.calls],
         "parts": [type(part).__name__ for part in declaration.parts],
         "steps": None if work is None else _marks.of(work.steps).local_steps[:3],
-        "marks": _marks.of(method.round).declaration is not None,
+        "marks": _marks.of(method.round).facts is not None,
     }
 
 

@@ -135,10 +135,8 @@ def test_the_round_knows_no_protection():
 
 # State that travels beside a function's arguments is lost in a wrapper. Pass a value, or add to `Declaration`.
 MARKS = set(
-    "method orders head units normalises_images torch graph members traits view nodes declaration owner "
-    "copied_from features_and_logits inputs found_head call scales_bytes independent made_of masks rows "
-    "reads_rows start most_rows private inside_clipping for_single_examples handles_noise local_steps stacks "
-    "compresses in_buckets rounds protects covered poisons origin computes_as".split()
+    "method orders traits view nodes facts find_head independent made_of reads private under_dp for_single_examples "
+    "local_steps compresses rounds protects mechanism origin computes_as".split()
 )
 CONTEXTS = {
     "_cpu/_cores/call.py": 1,

@@ -1,6 +1,7 @@
 """Finds the head of a model that declares none, and the features that it gets, by following its program."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -37,7 +38,7 @@ class _Sources(NamedTuple):
 def declares_head(model: Any) -> bool:
     """Whether a `Model`, `Part` or `Pretrained` offers `features_and_logits` and `is_head`."""
     whole = getattr(model, "model", model)
-    return _marks.of(whole.apply).head is not None or hasattr(whole, "architecture")
+    return "head_path" in (_marks.of(whole.apply).facts or {}) or hasattr(whole, "architecture")
 
 
 def with_inputs(model: Any, x: Tree) -> Any:
@@ -46,15 +47,8 @@ def with_inputs(model: Any, x: Tree) -> Any:
         whole = getattr(model, "model", model)
         with contextlib.suppress(AttributeError):  # a bound method takes no marks, and an input may be no array
             shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((2, *leaf.shape[1:]), leaf.dtype), x)
-            _marks.add(whole.apply, inputs=shapes)
+            _marks.add(whole.apply, find_head=functools.cache(functools.partial(head_of, whole, shapes)))
     return model
-
-
-def found_head(model: Any) -> Callable[[str], bool]:
-    """`head_of` for a model of `with_inputs`, which keeps the answer."""
-    if _marks.of(model.apply).found_head is None:
-        _marks.add(model.apply, found_head=head_of(model, _marks.of(model.apply).inputs))
-    return _marks.of(model.apply).found_head
 
 
 def head_of(model: Any, x: Tree, *, params: Tree = None) -> Callable[[str], bool]:

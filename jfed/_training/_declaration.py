@@ -1,9 +1,9 @@
 """What a method declares: its messages, the work of its clients, and what it needs of samplers and aggregators.
 
-Bytes, clocks, privacy checks, refusals and the tests of a comparison read this one record. A `Declared` method carries
-it, also through `_replace`. A round that jfed has made has it as a mark too, so that it survives a new `Algorithm` of
-the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared` refuses it if
-these are wrong.
+Bytes, clocks, privacy checks, refusals and the tests of a comparison read this one record. An `Algorithm` has it
+as a field, also after `_replace`. A round that jfed has made has it as a mark too, so that it survives a new
+`Algorithm` of the same functions. Any other algorithm gets the defaults, which describe FedAvg, and `_undeclared`
+refuses it if these are wrong.
 
 Notation: N clients in the population, C in a cohort.
 """
@@ -14,7 +14,7 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -102,6 +102,14 @@ class Parts(NamedTuple):
     server: optax.GradientTransformation | None = None  # the optimizer that moves the model
 
 
+class Covered(NamedTuple):
+    """What a calibrated guarantee relies on."""
+
+    noise: str  # the label of `_influence.with_noise` that its noise has
+    turns: int | None = None  # the messages of one client
+    rounds_sampled: int | None = None  # in their place the rounds, if it relies on the sampling of clients
+
+
 class Guarantee(NamedTuple):
     """Differential privacy, from which caption and column come.
 
@@ -111,26 +119,19 @@ class Guarantee(NamedTuple):
       spent: `(rounds, size [N]) -> float`, the epsilon after so many rounds, of the client that has spent most.
         None leaves that to the metric "noise" and the sampler.
       of_clients: the same for each client, [N], if they differ.
+      covered: what it relies on, if it was calibrated.
     """
 
     epsilon: float
     delta: float
     spent: Callable[[int, np.ndarray], float] | None
     of_clients: Callable[[int, np.ndarray], np.ndarray] | None = None
-
-
-class Covered(NamedTuple):
-    """What a calibrated guarantee relies on; it is a mark on its `spent`."""
-
-    noise: str  # the label of `_influence.with_noise` that its noise has
-    turns: int | None = None  # the messages of one client
-    rounds_sampled: int | None = None  # in their place the rounds, if it relies on the sampling of clients
+    covered: Covered | None = None
 
 
 def noise_of(guarantee: Guarantee | None) -> str | None:
     """The label of the noise for which a guarantee is calibrated; None if it is that which the rounds report."""
-    covered = _marks.of(guarantee and guarantee.spent).covered
-    return None if covered is None else covered.noise
+    return None if guarantee is None or guarantee.covered is None else guarantee.covered.noise
 
 
 class Call(NamedTuple):
@@ -248,38 +249,44 @@ class Declaration:
         batching = self._of_steps().batching
         return None if batching is None else batching.visits
 
+    def passed_on(self, before: Algorithm, after: Algorithm) -> Algorithm:
+        """Declares a method in which `_replace` has changed some functions of one that has this declaration."""
+        declaration = self if after.round is before.round else _own(after.round) or _inherited(self, after.round)
+        checked = after if after.personal is before.personal else checking_personal(after, declaration)
+        return dataclasses.replace(checked, declaration=_with_test_of(before, after, declaration))
+
     def _of_steps(self) -> _marks.LocalSteps:
         return _marks.of(None if self.parts.work is None else self.parts.work.steps).local_steps
 
 
-class Declared(Algorithm):
-    """An `Algorithm` whose `_replace` keeps its declaration. A further field would break code that unpacks it."""
-
-    def _replace(self, **changes: Any) -> Self:
-        replaced, declaration = super()._replace(**changes), of(self)
-        if replaced.round is not self.round:
-            declaration = _own(replaced.round) or _inherited(declaration, replaced.round)
-        checked = replaced if replaced.personal is self.personal else checking_personal(replaced, declaration)
-        return _holding(checked, _with_test_of(self, replaced, declaration))  # type: ignore[return-value]
-
-    __replace__ = _replace
-
-
 def of(algorithm: Algorithm) -> Declaration:
     """The declaration of a method."""
-    declaration = getattr(algorithm, "_declaration", None) or _own(algorithm.round)
+    declaration = getattr(algorithm, "declaration", None) or _own(algorithm.round)
     if declaration is not None:
         return declaration
-    copied = _marks.of(algorithm.round).declaration  # by `functools.wraps` or `jax.jit`
+    copied = marked_on(algorithm.round)  # by `functools.wraps` or `jax.jit`
     return Declaration(round_by="unknown") if copied is None else _inherited(copied, algorithm.round)
 
 
 def marked(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
     """Gives a declaration to a method whose `round` jfed has just made."""
-    if type(algorithm) in (Algorithm, Declared):
-        algorithm = Algorithm(*algorithm)._replace(init=_guarded(algorithm.init), round=_guarded(algorithm.round))
-    _marks.add(algorithm.round, declaration=declaration)
-    return _holding(algorithm, declaration)
+    round_fn = mark(_guarded(algorithm.round), declaration)
+    return dataclasses.replace(algorithm, init=_guarded(algorithm.init), round=round_fn, declaration=declaration)
+
+
+def mark(round_fn: Callable, declaration: Declaration) -> Callable:
+    """Lets each new `Algorithm` of a round that jfed has just made find its declaration; returns the round."""
+    return _marks.add(round_fn, facts={"declaration": declaration})
+
+
+def marked_on(function: Any) -> Declaration | None:
+    """The declaration of a round, or of the round whose marks a wrapper has copied."""
+    return (_marks.of(function).facts or {}).get("declaration")
+
+
+def explicit(algorithm: Algorithm) -> Algorithm:
+    """The same method, whose field has the declaration that its round implies."""
+    return dataclasses.replace(algorithm, declaration=of(algorithm))
 
 
 def _guarded(function: Callable) -> Callable:
@@ -295,7 +302,9 @@ def _guarded(function: Callable) -> Callable:
 def changed(algorithm: Algorithm, **fields: Any) -> Algorithm:
     """Changes the declaration of a method that the caller has just made; a user's round gets no mark."""
     declaration = dataclasses.replace(of(algorithm), **fields)
-    return _holding(algorithm, declaration) if _own(algorithm.round) is None else marked(algorithm, declaration)
+    if _own(algorithm.round) is None:
+        return dataclasses.replace(algorithm, declaration=declaration)
+    return marked(algorithm, declaration)
 
 
 def checking_personal(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
@@ -303,7 +312,7 @@ def checking_personal(algorithm: Algorithm, declaration: Declaration) -> Algorit
     nodes = declaration.nodes
     if algorithm.personal is None or nodes is None or nodes.session is None or nodes.made is None:
         return algorithm
-    return Algorithm(*algorithm)._replace(personal=nodes.session.checked(algorithm.personal, nodes.made))
+    return dataclasses.replace(algorithm, personal=nodes.session.checked(algorithm.personal, nodes.made))
 
 
 def needing_all(algorithm: Algorithm) -> Algorithm:
@@ -318,7 +327,7 @@ def with_guarantee(algorithm: Algorithm, guarantee: Guarantee) -> Algorithm:
 
 def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algorithm:
     """Replaces the `round` of a method by one of jfed's that calls it once, and other functions too."""
-    replaced = Algorithm(*algorithm)._replace(round=round, **functions)
+    replaced = dataclasses.replace(algorithm, round=round, **functions)
     if algorithm.personal is None:  # else the new function calls one that is checked
         replaced = checking_personal(replaced, of(algorithm))
     return marked(replaced, _with_test_of(algorithm, replaced, of(algorithm)))
@@ -366,16 +375,7 @@ def _noted(call: Call, function: Callable) -> Any:
 
 def _own(round_fn: Callable) -> Declaration | None:
     """The declaration that jfed has made for this very function."""
-    marks = _marks.of(round_fn)
-    return marks.declaration if marks.owner() is round_fn else None
-
-
-def _holding(algorithm: Algorithm, declaration: Declaration) -> Algorithm:
-    if type(algorithm) not in (Algorithm, Declared):  # a user's subclass stays what it is
-        return algorithm
-    holder = Declared(*algorithm)
-    vars(holder)["_declaration"] = declaration
-    return holder
+    return marked_on(round_fn) if _marks.are_own(round_fn) else None
 
 
 def _inherited(declaration: Declaration, round_fn: Callable) -> Declaration:

@@ -185,7 +185,7 @@ def handles_noise(gradient_fn: Callable) -> Callable:
 
     The method declares `further_gradients` to refuse DP-SGD, or it sends only one of the gradients that it takes.
     """
-    return _marks.add(gradient_fn, handles_noise=True)
+    return _marks.add(gradient_fn, under_dp="handles noise")
 
 
 class OwnNoise(NamedTuple):

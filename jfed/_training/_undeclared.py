@@ -6,7 +6,6 @@ functions and objects of the user's.
 
 from typing import Any
 
-from jfed import _marks
 from jfed._training import _declaration
 from jfed._training._declaration import Declaration
 from jfed._user_code import _variables
@@ -23,7 +22,7 @@ def hidden_in(algorithm: Algorithm) -> list[Declaration]:
     found: list[Declaration] = []
 
     def is_declared(value: Any) -> bool:
-        declaration = _declaration.of(value) if isinstance(value, Algorithm) else _marks.of(value).declaration
+        declaration = _declaration.of(value) if isinstance(value, Algorithm) else _declaration.marked_on(value)
         if declaration is None or declaration.round_by == "unknown":
             return False
         found.append(declaration)

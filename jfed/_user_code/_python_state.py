@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _origins, _torch, _validate
+from jfed._records import Record
 from jfed._user_code import _variables
 
 Values = tuple[tuple[str, Hashable], ...]
@@ -91,7 +92,7 @@ def _parts(value: Any) -> list[Any] | None:
         return [origin.factory, origin.args, origin.kwargs]
     if isinstance(value, dict):
         return [type(value), *value.keys(), *value.values()]
-    if isinstance(value, list | tuple | set | frozenset | collections.deque):
+    if isinstance(value, list | tuple | set | frozenset | collections.deque | Record):
         return [type(value), *value]
     if isinstance(value, functools.partial):
         return [value.func, value.args, value.keywords]

@@ -24,6 +24,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, _origins
+from jfed._records import Record
 
 LIBRARIES = ("jfed", "jax", "optax", "flax")
 _OF_PYTHON = Path(sysconfig.get_path("stdlib"))
@@ -92,7 +93,7 @@ def _parts(value: Any) -> Iterable[Any]:
     """The values that a container, a function, a class or an object holds."""
     if isinstance(value, Mapping):
         return value.values()
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, list | tuple | set | frozenset | Record):
         return value
     if isinstance(value, functools.partial):
         return value.func, value.args, value.keywords
@@ -110,6 +111,8 @@ def members(value: Any) -> Mapping[Any, Any]:
     """The entries of a mapping, or the attributes that an object holds itself."""
     if isinstance(value, Mapping):
         return {} if value is os.environ else value
+    if isinstance(value, Record):
+        return value._asdict()
     if isinstance(value, tuple):
         return dict(zip(getattr(type(value), "_fields", ()), value, strict=False))
     slots = [name for base in type(value).__mro__ if is_users(base) for name in vars(base).get("__slots__", ())]

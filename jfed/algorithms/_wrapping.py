@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jfed import _validate
-from jfed._training._declaration import Declared
+from jfed._training import _declaration
 from jfed.core import Algorithm
 
 
@@ -66,4 +66,4 @@ def wrapped(
             "personal=lambda state, i: method.personal(inner, i), where inner is the method's state within yours, or "
             "wrap method._replace(personal=None)."
         )
-    return (method if isinstance(method, Declared) else Declared(*method))._replace(**functions)
+    return _declaration.explicit(method)._replace(**functions)

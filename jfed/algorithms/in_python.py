@@ -345,7 +345,7 @@ def _check_client(
             f"{where}(work): DP-SGD clips the gradient of each example, but jfed cannot see the gradients of a client "
             "in plain Python. Use user-level DP, such as privacy=local:8."
         )
-    if (attack := _marks.of(work.finish).poisons) is not None and attack.needs:
+    if (attack := work.poisons) is not None and attack.needs:
         raise ValueError(
             f"{where}(work): the attack needs {attack.needs}, which a client in plain Python does not provide. Use an "
             "attack that changes only the data or the update."

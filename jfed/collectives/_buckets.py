@@ -55,7 +55,7 @@ def planned(all_reduce: Any, gradient: Tree, axis_name: Any, program: Callable[[
     Returns:
       The buckets in the order in which they are complete; None if they would not pay, or the all-reduce takes none.
     """
-    leaves, is_compressed = jax.tree.leaves(gradient), _marks.of(all_reduce).in_buckets is not None
+    leaves, is_compressed = jax.tree.leaves(gradient), _marks.of(all_reduce).compresses.in_buckets is not None
     if not _machine.on_accelerator() or not (is_compressed or _is_exact_ring(all_reduce)):
         return None
     count = min(_MOST_COMPRESSED if is_compressed else _MOST, int(nbytes(leaves) // _SMALLEST))
@@ -93,7 +93,7 @@ def all_reduced(all_reduce: Callable, tree: Tree, axis_name: Axis, buckets: Buck
         return all_reduce(tree, axis_name, **options)
     leaves, structure = jax.tree.flatten(tree)
     way = _in_both_directions if all_reduce is ring.bidirectional_ring_all_reduce else summed
-    sums = (_marks.of(all_reduce).in_buckets or way)(leaves, axis_name, buckets, **options)
+    sums = (_marks.of(all_reduce).compresses.in_buckets or way)(leaves, axis_name, buckets, **options)
     return jax.tree.unflatten(structure, sums)
 
 

@@ -89,7 +89,7 @@ def gathered(compressor: optax.GradientTransformation | str) -> AllReduce:
         message = encode(tree, own_key(key, axis_name), round, axis_name=axis_name)
         return optax.tree.cast_like(_wire.summed(message, axis_name), tree)
 
-    return _marks.add(on_any_axes(all_reduce), compresses=(compressor, None))
+    return _marks.add(on_any_axes(all_reduce), compresses=_marks.Compression(compressor, None))
 
 
 def two_shot(compressor: optax.GradientTransformation | str) -> AllReduce:
@@ -111,7 +111,7 @@ def two_shot(compressor: optax.GradientTransformation | str) -> AllReduce:
         return encode(chunk, key, round), state
 
     all_reduce = _over_vector(lambda x, axis_name, key, round: two_shots(x, axis_name, without_state, key, round)[0])
-    return _marks.add(all_reduce, compresses=(compressor, two_shot_all_reduce))
+    return _marks.add(all_reduce, compresses=_marks.Compression(compressor, two_shot_all_reduce))
 
 
 def in_halves(
@@ -157,7 +157,9 @@ def in_halves(
         message = message_of(reduce_scatter(cut(x, n), axis_name, send=send), n)  # hops are numbered up to n - 1
         return uncut(decoded_rows(from_all, message), x.size)
 
-    return _marks.add(_over_vector(sum_vector), compresses=(compressor, _EXACT.get(all_gather, lax.psum)))
+    return _marks.add(
+        _over_vector(sum_vector), compresses=_marks.Compression(compressor, _EXACT.get(all_gather, lax.psum))
+    )
 
 
 def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
@@ -190,7 +192,7 @@ def ring(compressor: optax.GradientTransformation | str) -> AllReduce:
         sums = _buckets.summed(_tangents.constant(trees.wide(leaves)), axis_name, buckets, encode=message_of)
         return _tangents.derived_from(optax.tree.cast_like(sums, leaves), lambda x: lax.psum(x, axis_name), leaves)
 
-    return _marks.add(all_reduce, in_buckets=in_buckets)
+    return _marks.add(all_reduce, compresses=_marks.of(all_reduce).compresses._replace(in_buckets=in_buckets))
 
 
 def summed(compressor: optax.GradientTransformation | str) -> AllReduce:
@@ -223,7 +225,7 @@ def summed(compressor: optax.GradientTransformation | str) -> AllReduce:
 
         return decode(jax.tree.map(one, message, is_leaf=is_encoded))
 
-    return _marks.add(on_any_axes(all_reduce), compresses=(compressor, lax.psum))
+    return _marks.add(on_any_axes(all_reduce), compresses=_marks.Compression(compressor, lax.psum))
 
 
 def averaged(axis_name: str | tuple[str, ...]) -> optax.GradientTransformation:

@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _noise, _origins
+from jfed import _machine, _noise, _origins
 from jfed import tree as _tree
 from jfed._training import _draws, _keys
 from jfed.compress import _rounding, _sharded, seeds
@@ -173,7 +173,12 @@ def undecoded() -> optax.GradientTransformation:
 
 @_origins.recorded
 def operator(
-    name: str, encode: Callable[[jax.Array, Source], Encoded], *, draws: bool = False, shares: bool = False
+    name: str,
+    encode: Callable[[jax.Array, Source], Encoded],
+    *,
+    draws: bool = False,
+    shares: bool = False,
+    stacks: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Makes a compressor without state from a function that compresses one array.
 
@@ -183,7 +188,8 @@ def operator(
     `encode` maps an array and its `Source` to `Encoded`. If it `draws` random numbers of the sender, `update` reads
     `key`; if it `shares` random numbers with all senders, `round`. A hash of the update and the parameters replaces
     the one that is missing; see also `seeded`. Each group of `optax.partition` draws independently, and in
-    jfed's methods or within `seeded` each transform of a chain does.
+    jfed's methods or within `seeded` each transform of a chain does. If it draws nothing and `stacks`, a GPU encodes
+    arrays of one shape together, in fewer kernels.
 
     Packing is optional: `rest = {"places": places}` costs 32 bits a position. The decoder is not sent. Define its
     function at the top level, and pass shapes as its hashable settings. Error feedback needs `contraction=True`, and an
@@ -208,7 +214,7 @@ def operator(
         if round is not None:
             common = _noise.scramble(jnp.asarray(round, jnp.uint32) * jnp.uint32(2) + jnp.arange(2, dtype=jnp.uint32))
         count = 0
-        is_stacked = _marks.of(encode).stacks and not source.keeps_axes and _machine.host_runs_loops()
+        is_stacked = stacks and not source.keeps_axes and _machine.host_runs_loops()
         stacked = _in_stacks(lambda x: encode(x, source(_noise.uniform, None, None)), updates) if is_stacked else {}
 
         def one(x):

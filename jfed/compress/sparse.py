@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _noise, _origins, _validate, shuffle
+from jfed import _noise, _origins, _validate, shuffle
 from jfed.compress import _few, _groups, _never_empty, _scheduled, _select, _sharded, _slots
 from jfed.compress._encoded import Bound
 from jfed.compress._slots import as_bitmap as as_bitmap
@@ -108,7 +108,7 @@ def top_k(
             values, positions = _by_row(of_block, rows[0] if len(rows) == 1 else rows)
         return _message("top_k", x, values, positions, b, contraction=method == "exact" or b < 2 * _SAMPLE)
 
-    compressor = operator("top_k", _marks.add(encode, stacks=True))
+    compressor = operator("top_k", encode, stacks=True)
     return _sharded.by_shards(compressor, after_others=len(sides) == 1) if sides else compressor
 
 
@@ -135,7 +135,7 @@ def threshold(least: float, *, capacity: float) -> optax.GradientTransformationE
         values, positions = _sparse(row, _select.largest(row, k) & over, k)
         return _message("threshold", x, values, positions, d, contraction=False)
 
-    return operator("threshold", _marks.add(encode, stacks=True))
+    return operator("threshold", encode, stacks=True)
 
 
 @_origins.recorded

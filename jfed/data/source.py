@@ -31,11 +31,13 @@ class Source(NamedTuple):
       size: [N] int32, number of rows of each client.
       row: of jax.ShapeDtypeStruct: one row of each leaf that `load` returns.
       load: client -> its examples, leaves [size[i], ...], numpy.
+      read: rows -> those examples, where rows count through all clients; None if only `load` can read.
     """
 
     size: np.ndarray
     row: Tree
     load: Callable[[int], Tree]
+    read: Callable | None = None
 
 
 @messages.passes_doubts_on

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, _origins
+from jfed._records import Record
 from jfed._training._declaration import Call, Made
 from jfed._user_code._variables import closure_of, package_of
 from jfed.core import ClientWork
@@ -142,16 +143,16 @@ class _Reader:
         self._seen[id(value)] = value
         if not (callable(value) or isinstance(value, tuple | list)) and package_of(value) != "jfed":
             return
-        for part in value if isinstance(value, tuple) else [value]:
-            if callable(part) and isinstance(covered := _marks.of(part).covered, mechanisms.Mechanism):
-                self.mechanism = covered
+        for part in value if isinstance(value, tuple | Record) else [value]:
+            if callable(part) and (mechanism := _marks.of(part).mechanism) is not None:
+                self.mechanism = mechanism
         if origin := _origins.of(value):
             factory = _origins.public_name(origin.factory)
             self.parts[group].append(factory)
             for name, x in _arguments(origin.factory, origin.args, origin.kwargs).items():
                 self.note(group, f"{factory}({name})", x)
                 self.read(MODEL if name == "loss" else group, x)
-        elif isinstance(value, tuple | list):
+        elif isinstance(value, tuple | list | Record):
             for x in value:
                 self.read(group, x)
         elif isinstance(value, functools.partial) and value.func is mechanisms._with_default_norm:

@@ -22,7 +22,6 @@ from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.deploy import _works
 from jfed.deploy._notes import Offer
 from jfed.deploy._terms import Terms, who_is
-from jfed.local._keeping import KeepingWork
 
 _KEPT = 32  # traced exchanges; the one that was not asked for longest goes first
 
@@ -44,7 +43,7 @@ class Exchanges:
             )
         self._remote, self._params, self._terms = remote, jax.tree.map(jnp.asarray, params), terms
         method = remote.method
-        has_state = method.memory is not None or "uplink" in method.options or isinstance(method.work, KeepingWork)
+        has_state = method.memory is not None or "uplink" in method.options or method.work.keeps_optimizer
         self.first = _stored({}) if has_state or terms.updates is not None else []
         self._works: dict[tuple, tuple[_works.Asked, Tree]] = {}  # each with the first state of its uplink
         self._lock = threading.Lock()

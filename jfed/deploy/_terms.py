@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, _validate
+from jfed import _validate
 from jfed._training._declaration import Covered, Made, noise_of
 from jfed._training._exchanges import Limits
 from jfed.core import ClientWork
@@ -181,7 +181,7 @@ def of(fewest: int | None, budget: Mechanism | int | None, simulated_noise: bool
             "for a test."
         )
     if isinstance(budget, Mechanism):
-        covered = _marks.of(budget.guarantee.spent).covered or Covered(noise="")
+        covered = budget.guarantee.covered or Covered(noise="")
         terms = terms._replace(is_sampled=bool(covered.rounds_sampled), mechanism=budget)
         budget = covered.rounds_sampled or covered.turns
     _validate.whole_number(

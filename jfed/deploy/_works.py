@@ -210,7 +210,7 @@ def asked(work: ClientWork, shared: Shared, clients: Cohort) -> Asked:
 
 def declared_by(work: ClientWork) -> _declared.Declared:
     """The values of the method whose round has given this work to a client map."""
-    nodes = _marks.of(work.finish).nodes
+    nodes = work.nodes
     return _declared.of(None if nodes is None else nodes.made)
 
 

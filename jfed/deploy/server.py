@@ -103,7 +103,7 @@ def over(nodes: Nodes, *, timeout: float = 600.0, simulated_noise: bool = False)
         row = jax.tree.map(lambda x: jnp.zeros((1, *x.shape[1:]), x.dtype), shared.examples)
         at_server = shared._replace(examples=row)  # to trace the work by
         declared, traced_columns = _works.declared_by(work), _columns.of(_validate.EXAMPLES.get())
-        in_python = _works.remote_of(_marks.of(work.finish).nodes) is not None
+        in_python = _works.remote_of(work.nodes) is not None
         work, shared, clients = delivered(work, at_server, clients)
         one = asked(work, shared, clients)
         frozen = one.frozen.text  # now, since `exchange` may be called where it cannot use JAX

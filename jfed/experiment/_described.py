@@ -24,6 +24,7 @@ import numpy as np
 
 from jfed import _marks, _origins, _unread, models
 from jfed._jax.equality import arrays
+from jfed._records import Record
 from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
 from jfed.core import Population, Tree
@@ -169,6 +170,8 @@ def _parts(value: Any) -> Sequence[Any]:
         return value.ids, value.store.graph.x, value.store.graph.edges, value.store.part, value.store.hops
     if isinstance(value, models.Part):
         return value.model, value.into, _sample(value.frozen)
+    if isinstance(value, Record):
+        return tuple(value)
     if isinstance(value, tuple):
         return _without_default_norm(value)
     if isinstance(value, range | frozenset):

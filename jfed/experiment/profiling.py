@@ -177,7 +177,7 @@ def _with_scopes(cell: Cell, layers: Layers) -> Cell:
     if isinstance(model, models.Model):  # for methods that call it beside the loss
         model = _transformed("profile", model, layers.scoped)
     if criterion := criterion_of(loss, cell.model):  # or a method such as MOON would add a forward pass
-        _marks.add(values["loss"], made_of=(model.apply, criterion))
+        _marks.add(values["loss"], made_of=_marks.Loss(model.apply, criterion))
     cell = cell.with_workload(dataclasses.replace(cell.workload, model=model)).with_values(values)
     if isinstance(work, ClientWork):
         return dataclasses.replace(cell, work=_with_scoped_batches(work))

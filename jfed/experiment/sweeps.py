@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _display, _interrupts, _machine, _marks, _validate, report
+from jfed import _display, _interrupts, _machine, _validate, report
 from jfed._distributed import _processes
 from jfed._gpu import compiler
 from jfed.core import Algorithm, Population, Sampler, Tree
@@ -67,6 +67,7 @@ def sweep(
     first_seed: int = 0,
     costs: bool = False,
     of_state: bool = False,
+    start: Callable[[jax.Array], tuple[Tree, jax.Array, Sampler]] | None = None,
 ) -> Sweep:
     """Runs a method with every combination of hyperparameters in `grid`, over several seeds.
 
@@ -105,6 +106,7 @@ def sweep(
         seven digits, as far as the method counts them.
       of_state: calls `evaluate(state, **setting)` with the algorithm's whole state, and adds the curves `train_loss`
         and `dropped` of `experiment.record`.
+      start: `traced seed -> (params, run_key, sampler)`, for seeds that differ in more than `init` and their keys.
 
     Returns:
       A `Sweep`; see `sweep_table`, `best_setting` and `quickest_setting`.
@@ -172,7 +174,7 @@ def sweep(
         return init(init_key), run_key, sampler
 
     def one_run(setting: dict, seed: jax.Array, population: Population) -> tuple[Tree, Tree]:
-        params, run_key, sampler = (_marks.of(init).start or usual_start)(seed)
+        params, run_key, sampler = (start or usual_start)(seed)
         algorithm = make(**setting)
 
         def stretch(state: Tree, start: jax.Array) -> tuple[Tree, Tree]:

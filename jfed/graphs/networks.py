@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import _origins, _validate, tree
 from jfed._programs._probe import probing
 from jfed._training._linked import InGraph
 from jfed.core import Tree
@@ -19,7 +19,7 @@ from jfed.graphs._store import Store
 from jfed.graphs.block import Block
 from jfed.graphs.graph import Graph
 from jfed.models._from_flax._flax import counting_pooled
-from jfed.models.interface import Model, head_path, with_head
+from jfed.models.interface import Model, as_model, head_path, with_head
 
 
 class Parts(NamedTuple):
@@ -56,7 +56,7 @@ def network(inner: Model) -> Model:
             f"network({type(inner).__name__}): it needs a jfed Model. Convert your module first, with "
             "models.from_nnx(make) or models.from_linen(module, graphs.sample_block(num_features))."
         )
-    if _marks.of(inner.apply).head is None:
+    if inner.head_path is None:
         return adapted(inner, Parts(inner.apply))
     return adapted(inner, Parts(lambda params, block: inner.features_and_logits(params, block)[0]))
 
@@ -72,7 +72,7 @@ def sample_block(num_features: int) -> Block:
 
 def parts_of(where: str, model: Any) -> Parts:
     """Those of a graph neural network; any other model is refused."""
-    parts = _marks.of(getattr(model, "apply", None)).graph
+    parts = as_model(model).graph_parts
     if parts is None:
         raise ValueError(
             f"{where}(model): the model is not a graph neural network. Use graphs.gcn, graphsage, gat or gin, or wrap "
@@ -87,8 +87,8 @@ def adapted(inner: Model, parts: Parts) -> Model:
     def apply_fn(params: Tree, x: InGraph, key: jax.Array | None = None) -> Tree:
         return _of_examples(inner.apply, parts, params, x, key)
 
-    model = Model(inner.init, _marks.add(apply_fn, graph=parts))
-    if _marks.of(inner.apply).head is None:
+    model = Model(inner.init, apply_fn, graph_parts=parts)
+    if inner.head_path is None:
         return model
     return with_head(model, functools.partial(_of_examples, inner.features_and_logits, parts), head_path(inner))
 

@@ -20,12 +20,6 @@ class Trained(NamedTuple):
     params: Tree
 
 
-class KeepingWork(ClientWork):
-    """A work whose carry holds `Kept` nodes; `_replace` preserves this type."""
-
-    __slots__ = ()
-
-
 def keeping(where: str, work: ClientWork) -> ClientWork:
     """The same local training, which asks its method to keep the state of its optimizer."""
     assert work.remake is not None
@@ -44,7 +38,7 @@ def keeping_model(work: ClientWork) -> ClientWork:
 
 def refuse(where: str, work: ClientWork) -> None:
     """Raises a `ValueError` if a work asks to keep its optimizer."""
-    if isinstance(work, KeepingWork):
+    if work.keeps_optimizer:
         raise ValueError(cannot_keep(where))
 
 
@@ -57,7 +51,7 @@ def cannot_keep(where: str) -> str:
 
 
 def _marked(work: Any) -> ClientWork:
-    return KeepingWork(*work)._replace(remake=lambda change: _marked(work.remake(change)))
+    return work._replace(keeps_optimizer=True, remake=lambda change: _marked(work.remake(change)))
 
 
 def _with_kept_state(where: str, optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:

@@ -205,7 +205,7 @@ def training_only(shared: Shared, params: Tree, trained: Tree) -> Shared:
 
 def inside_clipping(gradient_fn: Callable) -> Callable:
     """Marks and returns a change of a gradient to other parameters, whose gradient DP-SGD then clips and perturbs."""
-    return _marks.add(gradient_fn, inside_clipping=True)
+    return _marks.add(gradient_fn, under_dp="inside clipping")
 
 
 def mean_of(sums: Sums) -> Tree:

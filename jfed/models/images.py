@@ -11,7 +11,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate
+from jfed import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model, from_pair, with_head
@@ -42,8 +42,8 @@ def mlp(*sizes: int) -> Model:
         return _checked_mlp(sizes, params, x)[1]
 
     model = from_pair(layers.initialiser(lambda keys: _new_mlp(keys, *sizes)), apply)
-    _marks.add(model.apply, call=layers.call_dense, scales_bytes=True)
-    submodels.declared(model, submodels.in_sequence([f"dense_{i}" for i in range(len(sizes) - 1)]))
+    model = model._replace(methods=layers.call_dense, scales_bytes=True)
+    model = submodels.declared(model, submodels.in_sequence([f"dense_{i}" for i in range(len(sizes) - 1)]))
     return with_head(model, lambda params, x, key: _checked_mlp(sizes, params, x), f"dense_{len(sizes) - 2}")
 
 
@@ -193,10 +193,10 @@ def conv_net(
         return _conv_net(image_shape, len(channels), groups, params, x)
 
     model = from_pair(layers.initialiser(init), apply)
-    _marks.add(model.apply, call=layers.call_dense, scales_bytes=True)
+    model = model._replace(methods=layers.call_dense, scales_bytes=True)
     paths = [f"conv_{i}" for i in range(len(channels))] + [f"mlp/dense_{i}" for i in range(len(hidden) + 1)]
     refusal = submodels.mixing("use a model without GroupNorm, such as heterofl_cnn or pfllib_cnn")
-    submodels.declared(model, submodels.in_sequence(paths) if groups is None else refusal)
+    model = submodels.declared(model, submodels.in_sequence(paths) if groups is None else refusal)
     return with_head(model, features_and_logits, f"mlp/dense_{len(hidden)}")
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models._inner import methods
-from jfed.models.interface import Model, head_path, with_head
+from jfed.models.interface import Model, as_model, head_path, with_head
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained
 
@@ -60,11 +60,19 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
     ) -> Tree:
         return model.apply(params, _standardise(x, means, deviations), key, real=real)
 
-    wrapped = Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    call_fn = methods.passed_on(model, lambda x: _standardise(x, means, deviations))
-    _marks.add(wrapped.apply, scales_bytes=True, call=call_fn)
-    _marks.carry(model.apply, wrapped.apply, "independent", "units", "torch", "members")
-    if _marks.of(model.apply).head is None:
+    inner = as_model(model)
+    wrapped = Model(
+        model.init,
+        _marks.carry(
+            model.apply, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn, "independent"
+        ),
+        methods=methods.passed_on(inner, lambda x: _standardise(x, means, deviations)),
+        units=inner.units,
+        scales_bytes=True,
+        converted=inner.converted,
+        members=inner.members,
+    )
+    if as_model(model).head_path is None:
         return wrapped
 
     def features_and_logits(
@@ -78,13 +86,13 @@ def standardised(model: Model | Part, mean: ByChannel, deviation: ByChannel) -> 
 def normalises_itself(model: Any) -> bool:
     """Whether a model is one of `pretrained`, or a part of one."""
     whole = model.model if isinstance(model, Part) else model
-    return isinstance(whole, Pretrained) or _marks.of(whole.apply).normalises_images
+    return isinstance(whole, Pretrained) or as_model(whole).normalises_images
 
 
 def scales_bytes(model: Any) -> bool:
     """Whether a model, or the model of a part, is known to divide bytes by 255."""
     whole = model.model if isinstance(model, Part) else model
-    return normalises_itself(whole) or _marks.of(whole.apply).scales_bytes
+    return normalises_itself(whole) or as_model(whole).scales_bytes
 
 
 def _by_channel(name: str, given: ByChannel) -> np.ndarray:

@@ -17,32 +17,73 @@ unless you name one with `head=` in an adapter, or by `classifier`. To find it, 
 which it has in a comparison and from `from_linen`.
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Self
 
 import jax
 
 from jfed import _marks, _origins
 from jfed._jax.equality.digest import compute_the_same
 from jfed._programs import _head
+from jfed._records import Record, fact
 from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models._attention import of_jax
 from jfed.models._inner import methods
 from jfed.models.inner_layers import Layers, layers_of
 
+_OF_COMPUTATION = ("scales_bytes", "with_features", "methods")  # which a wrapper of `apply` may make untrue
 
-class Model(NamedTuple):
+
+@dataclasses.dataclass(frozen=True)
+class Model(Record):
     """A model as two pure functions; B examples in a batch.
 
     Attributes:
       init: (key) -> params.
       apply: (params, x [B, ...], key=None) -> predictions [B, ...]; key=None: evaluation.
+      head_path: of a classifier, the path of its head in the parameters.
+      with_features: computes a classifier's `apply` and the input of its head.
+      methods: computes `call`.
+      units: its hidden units, or the reason why it has no sub-models.
+      scales_bytes: whether it divides bytes by 255.
+      normalises_images: whether it does so itself, so that its inputs must not be standardised.
+      converted: the PyTorch module that it was converted from, whose weights have their outputs first.
+      graph_parts: the parts of a graph neural network.
+      members: the models among which the parameters of `one_of` choose.
+
+    All fields after `apply` describe that function. jfed's factories set them, and a new `Model` of the same `apply`
+    has them too.
     """
 
     init: Callable
     apply: Callable
+    head_path: str | None = fact()
+    with_features: Callable | None = fact()
+    methods: Callable | None = fact()
+    units: Any = fact()
+    scales_bytes: bool = fact(False)
+    normalises_images: bool = fact(False)
+    converted: Any = fact()
+    graph_parts: Any = fact()
+    members: tuple["Model", ...] = fact(())
+
+    def __post_init__(self) -> None:
+        known, given = dict(_marks.of(self.apply).facts or {}), self._facts()
+        if not _marks.are_own(self.apply):
+            known = {name: x for name, x in known.items() if name not in _OF_COMPUTATION}
+        vars(self).update(known | given)
+        if given:
+            _marks.add(self.apply, facts=known | given)
+
+    def _replace(self, **changes: Any) -> Self:
+        """The same model with other fields; another `apply` brings its own facts."""
+        facts = self._facts() if changes.get("apply", self.apply) is self.apply else {}
+        return type(self)(**self._asdict() | facts | changes)
+
+    __replace__ = _replace
 
     def features_and_logits(
         self, params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
@@ -65,10 +106,10 @@ class Model(NamedTuple):
 
     def is_head(self, path: str) -> bool:
         """Whether the parameter at a path, such as "head/kernel", belongs to a classifier's head."""
-        if not _head.declares_head(self) and _marks.of(self.apply).inputs is not None:
-            return _head.found_head(self)(path)
+        if not _head.declares_head(self) and (find_head := _marks.of(self.apply).find_head):
+            return find_head()(path)
         head = head_path(self)
-        if _marks.of(self.apply).members:
+        if self.members:
             member, own_path = member_at(self, path)
             return member is not self and member.is_head(own_path)
         return f"{path}/".startswith(f"{head}/")
@@ -115,13 +156,18 @@ class Model(NamedTuple):
         raise methods.no_attribute(self, name)
 
 
+def as_model(model: Any) -> Model:
+    """The `Model` of anything that has an `apply`, and so the facts of that function."""
+    return model if isinstance(model, Model) else Model(getattr(model, "init", None), getattr(model, "apply", None))  # type: ignore[arg-type]
+
+
 class NoFeatures(ValueError):
     """A classifier's `apply` was wrapped, and its features are those of the model without the wrapper."""
 
 
 def head_path(model: Model) -> str:
     """The path of a classifier's head in its parameters."""
-    path = _marks.of(model.apply).head
+    path = as_model(model).head_path
     if path is None:
         raise ValueError(
             "This model does not say which layer is its head (the final classification layer). Pass head= to from_nnx, "
@@ -133,7 +179,7 @@ def head_path(model: Model) -> str:
 
 def member_at(model: Model, path: str) -> tuple[Model, str]:
     """The member of `one_of` that has the parameter at a path, and its path there; else the same model and path."""
-    members = {str(i): member for i, member in enumerate(_marks.of(model.apply).members)}
+    members = {str(i): member for i, member in enumerate(as_model(model).members)}
     name, _, rest = path.partition("/")
     return member_at(members[name], rest) if name in members else (model, path)
 
@@ -141,9 +187,9 @@ def member_at(model: Model, path: str) -> tuple[Model, str]:
 def _features_and_logits_of(model: Model) -> Callable:
     """The declared function; under a wrapper such as `jax.jit`, one that checks that the wrapper changes nothing."""
     head_path(model)
-    if declared := _marks.of(model.apply).features_and_logits:
+    if declared := as_model(model).with_features:
         return declared
-    inner = _marks.of(model.apply).copied_from
+    inner = _marks.copied_from(model.apply)
 
     def checked(params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None) -> Tree:
         both = [functools.partial(_with_real, apply) for apply in (model.apply, inner) if apply is not None]
@@ -164,7 +210,7 @@ def _with_real(function: Callable, params: Tree, x: Tree, key: jax.Array | None,
 
 
 def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
-    """Declares the head of a model whose `apply` was just made, and returns the model.
+    """Declares the head of a model whose `apply` was just made.
 
     Args:
       model: the model, whose `apply` must be a function that no other model uses.
@@ -173,10 +219,9 @@ def with_head(model: Model, features_and_logits: Callable, head: str) -> Model:
       head: the path of the head in the parameters, such as "head" or "mlp/dense_1".
 
     Returns:
-      The same `model`, whose `apply` is marked in place.
+      The classifier.
     """
-    _marks.add(model.apply, head=head, features_and_logits=features_and_logits)
-    return model
+    return model._replace(head_path=head, with_features=features_and_logits)
 
 
 @_origins.recorded
@@ -246,7 +291,7 @@ def chain(*models: Model) -> Model:
     """
     if not models:
         raise ValueError("chain(): it got no models. Pass at least one model.")
-    if any(_marks.of(model.apply).members for model in models):
+    if any(as_model(model).members for model in models):
         raise ValueError(
             "chain(one_of(...)): a chain around one_of would hide the members (the different architectures) from the "
             "method. Put one_of outermost, as in one_of(chain(...), chain(...))."
@@ -262,7 +307,7 @@ def chain(*models: Model) -> Model:
         chained = Model(init_fn, apply_fn)
     else:
         chained = Model(init_fn, lambda params, x, key=None: apply_fn(params, x, key))
-    if _marks.of(models[-1].apply).head is None:
+    if as_model(models[-1]).head_path is None:
         return chained
     path, features_and_logits = head_path(models[-1]), _features_and_logits_of(models[-1])
     return with_head(chained, functools.partial(_chained, models, features_and_logits), f"{len(models) - 1}/{path}")

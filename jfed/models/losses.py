@@ -210,7 +210,7 @@ def _loss(model: AnyModel, per_example: Callable[[jax.Array, jax.Array], jax.Arr
 
     _marks.carry(model.apply, loss_fn, "independent")
     loss = loss_of_real_fn if takes(model.apply, "real") else loss_fn
-    return _marks.add(loss, made_of=(model.apply, per_example))
+    return _marks.add(loss, made_of=_marks.Loss(model.apply, per_example))
 
 
 def _predicted(model: AnyModel, per_example: Callable, params: Tree, batch: Tree, *given: Any, **real: Any) -> tuple:
@@ -226,7 +226,7 @@ def criterion_of(loss: Callable, model: AnyModel) -> Callable | None:
 
     The caller must add the model's auxiliary loss.
     """
-    apply, criterion = _marks.of(loss).made_of or (None, None)
+    apply, criterion, _ = _marks.of(loss).made_of
     return criterion if apply == model.apply else None
 
 

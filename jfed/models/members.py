@@ -11,7 +11,7 @@ from jfed import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models._inner import labels, methods
 from jfed.models.inputs import normalises_itself, scales_bytes, standardised
-from jfed.models.interface import Model, _with_real, head_path, with_head
+from jfed.models.interface import Model, _with_real, as_model, head_path, with_head
 
 
 @_origins.recorded
@@ -68,17 +68,16 @@ def one_of(*members: Model) -> Model:
         return methods.call(*chosen(members, params), request, key, real)
 
     takes_real = any(_validate.takes(member.apply, "real") for member in members)
-    model = Model(init_fn, apply_to_real_fn if takes_real else apply_fn)
-    marks = [_marks.of(member.apply) for member in members]
-    _marks.add(
-        model.apply,
+    model = Model(
+        init_fn,
+        apply_to_real_fn if takes_real else apply_fn,
         members=members,
-        call=call_fn,
-        independent=all(one.independent for one in marks),
-        scales_bytes=all(one.scales_bytes for one in marks),
-        normalises_images=any(one.normalises_images for one in marks),
+        methods=call_fn,
+        scales_bytes=all(member.scales_bytes for member in members),
+        normalises_images=any(member.normalises_images for member in members),
     )
-    if any(one.head is None for one in marks):
+    _marks.add(model.apply, independent=all(_marks.of(member.apply).independent for member in members))
+    if any(member.head_path is None for member in members):
         return model
     return with_head(model, features_and_logits, f"0/{head_path(members[0])}")
 
@@ -89,7 +88,7 @@ def _scaling_bytes(member: Model) -> Model:
 
 def members_of(model: object) -> tuple[Model, ...]:
     """The members of a model of `one_of`, without any wrapper that is around it; empty for other models."""
-    return _marks.of(getattr(model, "apply", None)).members
+    return as_model(model).members
 
 
 def chosen(members: tuple[Model, ...], params: Tree) -> tuple[Model, Tree]:

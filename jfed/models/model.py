@@ -311,7 +311,7 @@ def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) 
     def call_fn(params: Tree, request: methods.Request, key: jax.Array | None, real: jax.Array | None) -> Tree:
         return _measured(lambda *given: run(*given, request), None, params, None, key, real)[1]
 
-    return Model(init, _marks.add(apply_and_measure_fn if has_statistics else apply_fn, call=call_fn)), run
+    return Model(init, apply_and_measure_fn if has_statistics else apply_fn, methods=call_fn), run
 
 
 @_reverse.exact_after_training

@@ -20,12 +20,13 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _marks, _origins, _unread, _validate, tree
+from jfed import _origins, _unread, _validate, tree
 from jfed._distributed import _closures
 from jfed._programs._frozen import SCALE
 from jfed.core import Tree
 from jfed.models._inner import labels, methods
 from jfed.models.inner_layers import Layers
+from jfed.models.interface import as_model
 from jfed.models.model import Model
 from jfed.models.published import _quantised
 from jfed.models.published.forward import Factors, block_names
@@ -139,7 +140,7 @@ class Part:
         Returns:
           Its result.
         """
-        return methods.call(self.model, self._whole(params), methods.Request(name, x, args), key, real)
+        return methods.call(as_model(self.model), self._whole(params), methods.Request(name, x, args), key, real)
 
     def merged(self, params: Tree) -> Tree:
         """Returns parameters for `model` that predict the same, with factors added to their matrices.
@@ -238,7 +239,7 @@ def lora(
             "jfed.tree.wide(params)."
         )
 
-    converted = _marks.of(model.apply).torch
+    converted = as_model(model).converted
     turned = {path: matrices[path].T for path in paths if converted and converted.has_outputs_first(path)}
     matrices |= turned
 

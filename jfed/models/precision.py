@@ -14,7 +14,7 @@ from jfed.models import _vocabulary
 from jfed.models._inner import methods
 from jfed.models._rewrites._autocast import autocast
 from jfed.models._rewrites._segments import recomputed
-from jfed.models.interface import Model, _features_and_logits_of, head_path, with_head
+from jfed.models.interface import Model, _features_and_logits_of, as_model
 from jfed.models.parts import Part
 from jfed.models.published.loading import Pretrained, fields_of
 
@@ -105,7 +105,7 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
 
     def like(function: Callable) -> Callable:
         changed = _reverse.exact_after_training(functools.wraps(function)(transform(function)))
-        return _marks.carry(function, changed, "independent", "scales_bytes")
+        return _marks.carry(function, changed, "independent")
 
     if hasattr(model, "functions") and hasattr(model, "specs"):  # a `parallel.Layered`
         predict = model.predict and transform(model.predict)
@@ -121,11 +121,11 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
             f"{where}(model={type(model).__name__}): this model has its own `loss`, which {where} would not affect. "
             f"Apply {where} to each of the networks that you build this model from."
         )
-    changed = Model(model.init, like(model.apply))
-    _marks.add(changed.apply, call=transform(methods.passed_on(model)))
-    if _marks.of(model.apply).head is not None:
-        with_head(changed, like(_features_and_logits_of(model)), head_path(model))
-    return changed
+    inner = as_model(model)
+    facts = inner._facts() | {"methods": transform(methods.passed_on(inner))}
+    if inner.head_path is not None:
+        facts["with_features"] = like(_features_and_logits_of(inner))
+    return Model(model.init, like(model.apply), **facts)
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -61,8 +61,4 @@ def projected(model: Model | Part, features: int = 256) -> Model:
 
     made = classifier(init_fn, of_real if _validate.takes(model.apply, "real") else of_all, head="head")
     _marks.carry(model.apply, made.apply, "independent")
-    if scales_bytes(model):
-        _marks.add(made.apply, scales_bytes=True)
-    if normalises_itself(model):
-        _marks.add(made.apply, normalises_images=True)
-    return made
+    return made._replace(scales_bytes=scales_bytes(model), normalises_images=normalises_itself(model))

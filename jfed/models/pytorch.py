@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _marks, _origins, _torch, messages
+from jfed import _origins, _torch, messages
 from jfed.core import Tree
-from jfed.models.interface import Model
+from jfed.models.interface import Model, as_model
 from jfed.models.losses import _loss
 from jfed.models.members import chosen, members_of
 from jfed.models.parts import AnyModel, Part
@@ -175,7 +175,7 @@ def from_torchvision(
 
 def origin_of(model: Any) -> Any:
     """The converted module of a model, or of the model of a part; None if it was not written in PyTorch."""
-    return _marks.of(getattr(model.model if isinstance(model, Part) else model, "apply", None)).torch
+    return as_model(model.model if isinstance(model, Part) else model).converted
 
 
 def logits_among(classes: int) -> Callable:
@@ -213,8 +213,7 @@ def _of_images(make: Callable, classes: int, shape: Sequence[int], normalises: b
         )
     example = np.random.default_rng(0).random((2, shape[2], *shape[:2]))
     model = from_torch(make, example, output=logits_among(classes), channels_last=True)
-    _marks.add(model.apply, normalises_images=normalises)
-    return model
+    return model._replace(normalises_images=normalises)
 
 
 def _converted(where: str, model: Any) -> Any:

@@ -17,7 +17,7 @@ import numpy as np
 
 from jfed import _marks, _origins, _validate, tree
 from jfed.core import Tree
-from jfed.models.interface import Model
+from jfed.models.interface import Model, as_model
 
 Layers = Mapping[str, tuple[str | None, str | None] | str | None]
 """The units of each layer by its path; see `with_units`."""
@@ -78,23 +78,22 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
                 "a layer with weights give (inputs, outputs), for a norm layer give one name, and for a layer that is "
                 "never cut give None."
             )
-    layers = dict(layers) if _marks.of(model.apply).torch is None else _OutputsFirst(layers)
+    layers = dict(layers) if as_model(model).converted is None else _OutputsFirst(layers)
     _try_out(model, layers, sample)
 
     @functools.wraps(model.apply)
     def apply_fn(*args: Any, **named: Any) -> Tree:
         return model.apply(*args, **named)
 
-    _marks.carry(model.apply, apply_fn, "independent", "scales_bytes", "call")
-    if _marks.of(model.apply).head is not None:
-        _marks.add(apply_fn, features_and_logits=model.features_and_logits)
-    return declared(Model(model.init, apply_fn), layers)
+    facts = model._facts() | {"units": layers}
+    if model.head_path is not None:
+        facts["with_features"] = model.features_and_logits
+    return Model(model.init, _marks.carry(model.apply, apply_fn, "independent"), **facts)
 
 
 def declared(model: Model, layers: Layers | str) -> Model:
-    """Marks a model whose `apply` was just made with its layers, or with the reason why it has no sub-models."""
-    _marks.add(model.apply, units=layers)
-    return model
+    """Gives a model whose `apply` was just made its layers, or the reason why it has no sub-models."""
+    return model._replace(units=layers)
 
 
 def in_sequence(paths: list[str]) -> Layers:
@@ -114,7 +113,7 @@ def mixing(fix: str) -> str:
 def layers_of(where: str, model: Any) -> Layers:
     """Returns the declaration of a model for the method `where`, or raises a `ValueError`."""
     _validate.parts(where, model=model)
-    layers = _marks.of(model.apply).units
+    layers = as_model(model).units
     if layers is None:
         fix = "Declare them with models.with_units(model, layers, sample)"
         if not isinstance(model, Model):

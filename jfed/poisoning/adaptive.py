@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, tree
+from jfed import _validate, tree
 from jfed._cpu import _cores
 from jfed._gpu import compiler
 from jfed._training import _declaration, _exchanges, _influence, _keys
@@ -135,7 +135,8 @@ def following(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
     return work._replace(
         start=by_state("start"),
         step=by_state("step"),
-        finish=_marks.add(by_state("finish"), poisons=_OnHost()),
+        finish=by_state("finish"),
+        poisons=_OnHost(),
         whole=None if work.whole is None else by_state("whole"),
         remake=None if work.remake is None else remake_fn,
     )

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import _origins, _validate, tree
 from jfed._training import _keys
 from jfed.aggregate._rows import malicious_among
 from jfed.core import ClientWork, Cohort, Shared, Tampering, Tree
@@ -198,9 +198,9 @@ def malicious(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
         assert work.remake is not None
         return malicious(work.remake(change), is_malicious, attack)
 
-    _marks.add(finish_fn, poisons=_OnHost(role, attack, _marks.of(work.finish).poisons))
+    poisons = _OnHost(role, attack, work.poisons)
     whole, remake = None if work.whole is None else whole_fn, None if work.remake is None else remake_fn
-    return work._replace(start=start_fn, step=step_fn, finish=finish_fn, whole=whole, remake=remake)
+    return work._replace(start=start_fn, step=step_fn, finish=finish_fn, whole=whole, remake=remake, poisons=poisons)
 
 
 def attacker_before_training(work: ClientWork, shared: Shared, client: Cohort) -> Attacker:

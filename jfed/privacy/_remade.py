@@ -77,14 +77,14 @@ def kept_private(gradient: Gradient, changed: Gradient, change: Change) -> Gradi
     """
     private: Private = _marks.of(gradient).private
     marked = _marks.behind_partial(changed)  # `remade` makes a partial of it
-    is_handled = _marks.of(marked).handles_noise
+    is_handled = _marks.of(marked).under_dp == "handles noise"
 
     def plain(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         return change(private.plain)(shared, client, params, batch)
 
     def gradient_fn(shared: Shared, client: Cohort, params: Tree, batch: Batches) -> Sums:
         use = _Use() if is_handled else _use(change, shared, client, params, batch)
-        if _marks.of(marked).inside_clipping and is_whole_batch(batch(0), private.batch_size):
+        if _marks.of(marked).under_dp == "inside clipping" and is_whole_batch(batch(0), private.batch_size):
             use = use._replace(bypasses_noise=True)
         if use.several_gradients:
             raise _refusal("takes several gradients in a step", "compute only one gradient in each step")

@@ -141,11 +141,11 @@ def mechanism(
     run = Run(rounds, len(size), cohort or len(size), has_state, secure, apart, counted, server)
     made = calibrated(budget, work, size, run).mechanism
     if made.work.by_example:  # so that a node finds its budget in its method
-        _marks.add(made.work.step, covered=made)
+        _marks.add(made.work.step, mechanism=made)
     elif made.uplink is not None:
-        _marks.add(made.uplink.update, covered=made)
+        _marks.add(made.uplink.update, mechanism=made)
     elif made.summed_as is not None:
-        _marks.add(made.summed_as.encode, covered=made)
+        _marks.add(made.summed_as.encode, mechanism=made)
     return made
 
 
@@ -242,7 +242,7 @@ def _sampled(budget: Budget, work: ClientWork, run: Run) -> Calibrated:
         return releases._replace(rounds=completed).epsilon(noise)
 
     covered = Covered(label_of_noise("gaussian", noise), rounds_sampled=run.rounds)
-    guarantee = Guarantee(budget.epsilon, budget.delta, _marks.add(spent, covered=covered))
+    guarantee = Guarantee(budget.epsilon, budget.delta, spent, covered=covered)
     words = "Gaussian noise at the server, Poisson sampling"
     return Calibrated(Mechanism(work, sampler, summed_as, None, guarantee, noise, words), drift)
 
@@ -293,7 +293,7 @@ def _in_turns(budget: Budget, work: ClientWork, run: Run, sampler: Sampler) -> C
         return release.epsilon(noise / sensitivity(completed))
 
     words += f", each client in at most {_rounds(run)}"
-    guarantee = Guarantee(budget.epsilon, delta, _marks.add(spent, covered=Covered(label, run.turns(run.rounds))))
+    guarantee = Guarantee(budget.epsilon, delta, spent, covered=Covered(label, run.turns(run.rounds)))
     made = Mechanism(work, sampler, summed_as, uplink, guarantee, whole if bands > 1 else noise, words)
     return Calibrated(made, drift)
 
@@ -342,8 +342,8 @@ def _for_examples(budget: Budget, work: ClientWork, size: np.ndarray, run: Run, 
     def spent(completed: int, size: np.ndarray) -> float:
         return accounts.spent(completed, np.asarray(size))
 
-    _marks.add(spent, covered=Covered(label_of_noise("examples", noise), run.turns(run.rounds)))
-    guarantee = Guarantee(budget.epsilon, delta, spent, accounts)
+    covered = Covered(label_of_noise("examples", noise), run.turns(run.rounds))
+    guarantee = Guarantee(budget.epsilon, delta, spent, accounts, covered)
     return Mechanism(private, sampler, run.secure, None, guarantee, accounts.noises[0], words)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from jfed import _machine, _marks
+from jfed import _machine
 from jfed.data._checks import MOST_ROWS
 from jfed.data.source import Source, fetch
 
@@ -24,7 +24,7 @@ def reader(rows: Callable[[int, jax.Array], jax.Array], source: Source) -> Calla
 
     def read(t: int) -> list[np.ndarray]:
         drawn = np.asarray(draw(jax.device_put(np.int32(t), _machine.cpu())))
-        if at_once := _marks.of(source.load).reads_rows:
+        if at_once := source.read:
             return jax.tree.leaves(at_once(drawn))
         owners = np.searchsorted(ends, drawn, side="right")
         batch = [np.empty((size, *one.shape), one.dtype) for one in jax.tree.leaves(source.row)]

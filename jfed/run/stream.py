@@ -104,7 +104,7 @@ def stream(
             "device."
         )
     state = unshared(state, key) if donate else state
-    if rows := _marks.of(sampler).rows:
+    if rows := _marks.of(sampler).reads.rows:
         if capacity is not None:
             raise ValueError(
                 f"stream(capacity={capacity}): capacity has no effect with this sampler, whose batches have a fixed "
@@ -128,7 +128,7 @@ def stream(
             f"stream(sampler): the sampler fails without the examples ({error}), and stream keeps these on the host, "
             "where a sampler cannot read them. Use a sampler of jfed.sampling, or parallel.batches."
         ) from error
-    if (most := _marks.of(sampler).most_rows) and mesh is None and capacity is None:
+    if (most := _marks.of(sampler).reads.most) and mesh is None and capacity is None:
         moments = _moments(algorithm, _window_maker(draw, source, most, rounds), state, key, start, every, None, donate)
         return watching_absence(moments, algorithm, source, rounds)
     slots = cohort_size if mesh is None else min(cohort_size, 2 * -(-cohort_size // devices))  # on each device
@@ -269,7 +269,7 @@ def _batch_maker(rows: Callable, source: Source, rounds: int) -> Callable[[int],
 
 def _window_maker(draw: Callable, source: Source, most: int, rounds: int) -> Callable[[int], Cohort | None]:
     """`t -> cohort` with only the rows to which its sampler has narrowed each client, at `most` so many."""
-    at_once, starts = _marks.of(source.load).reads_rows, np.cumsum(source.size, dtype=np.int64) - source.size
+    at_once, starts = source.read, np.cumsum(source.size, dtype=np.int64) - source.size
 
     def rows_of(client: int, first: int, end: int) -> list[np.ndarray]:
         if at_once is None:

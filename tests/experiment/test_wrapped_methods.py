@@ -36,7 +36,9 @@ def unchanged_round(method):
 
 
 def by_hand(method):
-    return core.Algorithm(method.init, lambda state, cohort, key: method.round(state, cohort, key), *method[2:])
+    return core.Algorithm(
+        method.init, lambda state, cohort, key: method.round(state, cohort, key), method.params, method.personal
+    )
 
 
 def through_function(make, wrap=lambda method: method):

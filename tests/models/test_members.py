@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 
-from jfed import _marks, models, tree
+from jfed import models, tree
 from jfed._jax.equality.digest import compute_the_same
 from jfed.experiment._workloads import blueprints
 from jfed.models.members import members_of
@@ -49,7 +49,7 @@ def test_members_and_their_heads_survive_the_wrappers_of_a_comparison(options):
 
 def test_a_member_beside_a_pretrained_one_still_gets_scaled_pixels():
     pretrained, plain = (models.Model(lambda key: (), lambda params, x, key=None: x) for _ in range(2))
-    _marks.add(pretrained.apply, normalises_images=True)
+    pretrained = pretrained._replace(normalises_images=True)
     model, white = models.one_of(pretrained, plain), np.full((1, 1), 255, np.uint8)
     assert [model.apply(model.init(KEY, i), white).item() for i in (0, 1)] == [255, 1]
 

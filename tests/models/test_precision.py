@@ -13,7 +13,7 @@ import problem
 import pytest
 from helpers import tiny_models
 
-from jfed import _marks, _validate, clients, mesh, models, parallel, tree
+from jfed import _validate, clients, mesh, models, parallel, tree
 from jfed._jax import bodies
 from jfed._programs import _probe
 from jfed.models import dense
@@ -189,8 +189,8 @@ def test_a_model_keeps_what_it_declares(change):
     plain = models.resnet18(norm="batch")
     model = change(plain)
     assert _validate.takes(model.apply, "real") and not _validate.takes(change(LINE).apply, "real")
-    assert model.is_head("head/kernel") and _marks.of(model.apply).scales_bytes
-    assert _marks.of(model.apply).units == _marks.of(plain.apply).units
+    assert model.is_head("head/kernel") and model.scales_bytes
+    assert model.units == plain.units
 
 
 def test_features_are_computed_in_mixed_precision_too():

@@ -6,7 +6,7 @@ import pytest
 from flax import linen, nnx
 from helpers.cases import cases
 
-from jfed import _marks, models, tree
+from jfed import models, tree
 from jfed.models import submodels
 from jfed.models.images import conv_net
 from jfed.models.vision import convnets
@@ -60,7 +60,7 @@ def test_a_masked_model_has_the_logits_and_the_bytes_of_its_slice(name):
 @pytest.mark.parametrize("name", ["resnet10", "resnet20", "vgg11", "conv_net"])
 def test_the_declarations_of_the_kit_hold_for_random_units_of_each_layer(name):
     model = HALVED[name][0]
-    assert models.with_units(model, _marks.of(model.apply).units, IMAGES).is_head("head/bias") == (name != "conv_net")
+    assert models.with_units(model, model.units, IMAGES).is_head("head/bias") == (name != "conv_net")
 
 
 def test_the_cnn_of_heterofl_has_the_published_numbers_of_parameters():
@@ -107,7 +107,7 @@ def test_a_module_of_a_users_declares_its_units_and_keeps_its_head_and_statistic
     model = models.with_units(plain, LAYERS, ROWS)
     shapes = jax.eval_shape(model.init, KEY)
     assert submodels.nbytes(submodels.layers_of("test", model), shapes, {"hidden": 1}) == 4 * (6 + 4 + 6)
-    assert model.is_head("params/out/bias") and _marks.of(plain.apply).units is None
+    assert model.is_head("params/out/bias") and plain.units is None
     assert jax.eval_shape(lambda p: model.apply(p, ROWS, KEY, real=np.arange(6) < 4), shapes).shape == (6, CLASSES)
 
 

@@ -5,6 +5,7 @@ import types
 from collections.abc import Hashable
 from typing import Any
 
+from jfed._records import Record
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot
 from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE
@@ -19,7 +20,7 @@ def owner(value: Any, name: str) -> Any:
     """What holds an attribute: an object, its class, or the variables of a module. `MISSING` for a library's object."""
     if isinstance(value, types.ModuleType):
         return vars(value)
-    if isinstance(value, tuple) and name in getattr(value, "_fields", ()):
+    if isinstance(value, tuple | Record) and name in _variables.members(value):
         return value
     kind = value if isinstance(value, type) else type(value)
     if not (_snapshot.is_users(value) or _snapshot.is_users_class(kind)) or _snapshot.is_trained(value):

@@ -20,6 +20,7 @@ import jax
 import numpy as np
 
 from jfed import _marks, _torch
+from jfed._records import Record
 from jfed._user_code import _python_state, _variables
 
 WHOLE = ...
@@ -110,15 +111,15 @@ def entries(root: Any) -> list[tuple[Any, str]]:
 def _held_by(value: Any) -> Iterable[tuple[Any, Any]]:
     """The parts of a library's value among which a function may be, with their names."""
     if isinstance(value, types.FunctionType):
-        return () if _marks.of(value).torch else _variables.closure_of(value).items()
+        return () if "converted" in (_marks.of(value).facts or {}) else _variables.closure_of(value).items()
     if isinstance(value, type):  # such as a layer of Flax
         return [("", vars(value).get("__call__"))] if is_users_class(value) else ()
     if isinstance(value, functools.partial):
         return *enumerate((value.func, *value.args)), *value.keywords.items()
     if isinstance(value, types.MethodType):
         return enumerate((value.__func__, value.__self__))
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return zip(value._fields, value, strict=True)
+    if isinstance(value, Record) or (isinstance(value, tuple) and hasattr(value, "_fields")):
+        return _variables.members(value).items()
     if isinstance(value, tuple | list | dict):
         return itertools.islice(value.items() if isinstance(value, dict) else enumerate(value), _MOST)
     if callable(value) and hasattr(value, "__wrapped__"):
@@ -219,6 +220,8 @@ def _slots(value: Any) -> Mapping:
     """What a value holds now, by key."""
     if isinstance(value, types.CellType):
         return {"": value.cell_contents}
+    if isinstance(value, Record):
+        return value._asdict()
     if isinstance(value, CONTAINERS | tuple):
         if len(value) > _MOST or isinstance(value, set):
             return {WHOLE: len(value)}

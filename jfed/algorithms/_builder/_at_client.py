@@ -18,7 +18,6 @@ from jfed.algorithms._work import measured, per_array, remade
 from jfed.compress import _rounding
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms
-from jfed.local._keeping import KeepingWork
 from jfed.local.gradients import Batch, Gradient, Sums, mean_of
 from jfed.local.training import Carry, _finish
 
@@ -126,9 +125,9 @@ def client_work(method: AtClient, packed: Callable[[Result, Tree], Tree]) -> Cli
         with explaining(_wrong_start(method, seen.params, shared.params) if method.up is None else None):
             return packed(result, shared.params), added
 
-    kind = KeepingWork if isinstance(method.work, KeepingWork) else ClientWork
     start, step, finish = _indices.on_demand(start_fn), _indices.on_demand(step_fn), _indices.on_demand(finish_fn)
-    return kind(method.work.steps, start, step, finish, by_example=method.work.by_example)
+    work = method.work
+    return ClientWork(work.steps, start, step, finish, by_example=work.by_example, keeps_optimizer=work.keeps_optimizer)
 
 
 def _models_sent(shared: Shared, client: Cohort, first: Tree) -> list[Tree]:

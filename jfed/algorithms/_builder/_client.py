@@ -349,7 +349,7 @@ def loss_in(where: str, work: ClientWork, shared: Shared, client: Cohort) -> Cal
         told = {"real": real} if _validate.takes(found(), "real") else {}
         return found()(params, examples, key, **told)
 
-    return _marks.add(loss, masks=lambda logits, examples: masked(found(), logits, examples))
+    return _marks.add(loss, made_of=_marks.Loss(masks=lambda logits, examples: masked(found(), logits, examples)))
 
 
 def _one_hot(batch: Forward) -> jax.Array:

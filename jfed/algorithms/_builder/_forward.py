@@ -337,5 +337,5 @@ def _has_bytes(examples: Tree) -> bool:
 
 def masked(loss: Callable | None, logits: jax.Array, examples: Tree) -> jax.Array:
     """The logits without the classes that a loss declares to be left out."""
-    masks = _marks.of(loss).masks
+    masks = _marks.of(loss).made_of.masks
     return logits if masks is None else masks(logits, examples)

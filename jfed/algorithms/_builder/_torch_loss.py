@@ -11,6 +11,7 @@ from jfed import _validate
 from jfed.algorithms._builder._forward import Forward
 from jfed.core import Tree
 from jfed.models._inner import methods
+from jfed.models.interface import as_model
 from jfed.models.pytorch import origin_of
 
 
@@ -62,7 +63,7 @@ def torch_loss(function: Callable) -> Callable[[Forward, Tree], Any]:
             args = batch.params, batch._setting.models_sent(), context, others, extras
             try:
                 request = methods.Request("", x, args, function)
-                value, terms = methods.call(model, batch.params, request, batch.key, batch.real)
+                value, terms = methods.call(as_model(model), batch.params, request, batch.key, batch.real)
                 break
             except methods.Missing as missing:  # only a loss that reads them pays for them
                 extras[missing.name] = getattr(batch, missing.name)

@@ -31,7 +31,6 @@ from jfed.algorithms._round.client import ClientSide, mapped, message_shapes, se
 from jfed.algorithms._round.stacked import Stacked
 from jfed.clients import lanes
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
-from jfed.local._keeping import KeepingWork
 
 
 class Task(NamedTuple):
@@ -89,7 +88,7 @@ class Program:
         self._message = _shares.apart(message)
         side = self._side()
         first = side.first_uplink(shared.params)
-        if isinstance(task.at_client.work, KeepingWork) and task.question is None:
+        if task.at_client.work.keeps_optimizer and task.question is None:
             first = _kept_optimizer.first(first, lambda: tree.zeros(carry))
         self.first_uplink = copied(_optimizer.strongly_typed(first))
         self.has_noise = bool(task.at_client.work.by_example or _optimizer.nodes(first, OwnNoise))
@@ -206,8 +205,6 @@ def _run(
     assert inner.send is not None and inner.receive is not None
     work = inner._replace(start=with_own(inner.start), step=with_own(inner.step), send=with_own(inner.send))
     work = work._replace(finish=keeping_sums(inner.finish), receive=keeping_sums(inner.receive))
-    if side.nodes is not None:
-        _marks.add(work.finish, nodes=side.nodes)
     kept, _ = mapped(side, work, client_map, shared._replace(params=common.params, extra=common.context), clients)
     return Results(kept["message"], kept["remembered"], kept["sums"], kept["bytes"], kept.get("answered"))
 

@@ -26,7 +26,6 @@ from jfed.compress._scheduled import has_empty_slots
 from jfed.compress.drawn import sender_for
 from jfed.core import ClientMap, ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms
-from jfed.local._keeping import KeepingWork
 
 if TYPE_CHECKING:
     from jfed.algorithms._round.combination import Combination
@@ -186,11 +185,11 @@ def first_states(side: ClientSide, params: Tree, shared_with: Callable[[Cohort],
         client = Cohort(zero, zero, zero, zero, jnp.ones(()), state=_optimizer.strongly_typed(memory))
         return side.work.start(shared_with(jax.tree.map(lambda x: x[None], client)), client)
 
-    if isinstance(side.work, KeepingWork):
+    if side.work.keeps_optimizer:
         uplink = _kept_optimizer.first(uplink, first_carry)
     one = {"uplink": uplink, "memory": memory}
     if jax.tree.leaves(one) and side.num_clients is None:
-        keeper = "keep_optimizer=True" if isinstance(side.work, KeepingWork) else "the uplink"
+        keeper = "keep_optimizer=True" if side.work.keeps_optimizer else "the uplink"
         keeper = "this method" if jax.tree.leaves(memory) else keeper
         raise ValueError(
             f"federated(num_clients=None): {keeper} keeps a state for each client. To allocate these states, pass "
@@ -235,7 +234,7 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
         return work.step(*_inputs(work, shared, client), carry, t)
 
     apart = not isinstance(side.memory, ReadByServer)
-    whole = ClientWork(
+    return ClientWork(
         work.steps,
         # Client maps trace these several times; behind `jit` the work itself is traced once.
         start=jax.jit(start, inline=jax.Inline.JAX_EARLY),
@@ -244,10 +243,8 @@ def sending(side: ClientSide, combination: "Combination") -> ClientWork:
         send=(lambda shared, client, carry: _send(side, shared, client, carry)[0]) if apart else None,
         receive=functools.partial(_receive, side, combination) if apart else None,
         by_example=work.by_example,
+        nodes=side.nodes,
     )
-    if side.nodes is not None:
-        _marks.add(whole.finish, nodes=side.nodes)
-    return whole
 
 
 def mapped(

@@ -12,10 +12,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, declare, tree
+from jfed import _validate, declare, tree
 from jfed.algorithms.builder import Client, Server, Stack, build
 from jfed.algorithms.personal import _rows
 from jfed.core import Algorithm, ClientWork, Tree
+from jfed.models.interface import as_model
 
 
 class Trends(NamedTuple):
@@ -28,7 +29,7 @@ class Trends(NamedTuple):
 
 
 def _outside_graph_layers(model: Any) -> Callable[[str], bool] | None:
-    parts = _marks.of(model.apply).graph
+    parts = as_model(model).graph_parts
     return parts and (lambda path: not path.startswith(parts.graph_layers))
 
 

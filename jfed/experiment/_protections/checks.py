@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from jfed import clients, messages
+from jfed._records import Record
 from jfed._training import _declaration, _influence
 from jfed._training._summands import protection_of
 from jfed.core import Algorithm, Population, Tree
@@ -276,7 +277,7 @@ def _check_guarantee(cell: Cell, population: Population) -> None:
 
 def _has_own_code(cell: Cell) -> bool:
     given = [cell.method, cell.work, cell.model, *(cell.values[name] for name in cell.given & cell.values.keys())]
-    functions = [part for value in given for part in (value if isinstance(value, tuple) else [value])]
+    functions = [part for value in given for part in (value if isinstance(value, tuple | Record) else [value])]
     return any(callable(function) and _by_name.is_users(function) for function in functions)
 
 

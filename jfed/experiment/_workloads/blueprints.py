@@ -29,7 +29,7 @@ from jfed.graphs.networks import parts_of
 from jfed.models._inner import methods
 from jfed.models.images import conv_net
 from jfed.models.inputs import normalises_itself, scales_bytes
-from jfed.models.interface import head_path, with_head
+from jfed.models.interface import as_model, with_head
 from jfed.models.pytorch import origin_of
 
 _CHUNK = 2**22  # numbers that become floats at once
@@ -449,12 +449,17 @@ def _predicting(model: models.Model, targets: Sequence[float], shape: tuple[int,
             trained, sent, context, others, extras = request.args
             others = others | {"y": (others["y"] - mean) / deviation} if "y" in others else others
             request = request._replace(args=(trained, sent, context, others, extras))
-        return methods.call(model, params, request, key, real)
+        return methods.call(inner, params, request, key, real)
 
     _marks.carry(model.apply, apply_fn, "independent")
-    scaled = models.Model(model.init, apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn)
-    _marks.carry(model.apply, scaled.apply, "units", "torch", "graph", "members")
-    _marks.add(scaled.apply, call=call_fn)
-    if _marks.of(model.apply).head is not None:
-        with_head(scaled, features_and_predictions, head_path(model))
-    return scaled
+    inner = as_model(model)
+    scaled = models.Model(
+        model.init,
+        apply_to_real_fn if _validate.takes(model.apply, "real") else apply_fn,
+        methods=call_fn,
+        units=inner.units,
+        converted=inner.converted,
+        graph_parts=inner.graph_parts,
+        members=inner.members,
+    )
+    return scaled if inner.head_path is None else with_head(scaled, features_and_predictions, inner.head_path)

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, algorithms, data
+from jfed import algorithms, data
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows
 from jfed.data.source import Source
@@ -219,7 +219,7 @@ def key_of(seed: int, stream: int) -> jax.Array:
 
 def with_one_example(source: Source) -> Population:
     """Clients that all have the first example of a source, with which programs are checked."""
-    at_once = _marks.of(source.load).reads_rows
+    at_once = source.read
     rows = at_once(np.zeros(1, np.int64)) if at_once else source.load(int(np.argmax(source.size > 0)))
     first = jax.tree.map(lambda x: np.array(x[:1]), rows)
     size: Any = np.minimum(source.size, 1).astype(np.int32)

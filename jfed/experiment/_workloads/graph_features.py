@@ -12,13 +12,13 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, models
+from jfed import models
 from jfed._jax.equality import arrays
 from jfed._training._linked import InGraph, is_in_graph
 from jfed.core import Tree
 from jfed.graphs import preparing
 from jfed.graphs._store import Store
-from jfed.models.interface import head_path, with_head
+from jfed.models.interface import as_model, head_path, with_head
 
 
 class Preparation(NamedTuple):
@@ -65,8 +65,9 @@ def with_preparation(model: models.Model, preparation: Preparation) -> models.Mo
     def apply(params: Tree, x: InGraph, key: jax.Array | None = None) -> Tree:
         return of_prepared(model.apply, params, x, key)
 
-    preparing_model = models.Model(model.init, _marks.carry(model.apply, apply, "graph", "members"))
-    if _marks.of(model.apply).head is None:
+    inner = as_model(model)
+    preparing_model = models.Model(model.init, apply, graph_parts=inner.graph_parts, members=inner.members)
+    if as_model(model).head_path is None:
         return preparing_model
     return with_head(preparing_model, functools.partial(of_prepared, model.features_and_logits), head_path(model))
 

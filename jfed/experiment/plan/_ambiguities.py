@@ -15,7 +15,7 @@ def check(cell: Cell, shared: Mapping[str, Any]) -> None:
     _note_long_warmup(cell)
     _check_epsilon(cell, shared)
     _inheriting.warn(cell)
-    if _marks.of(_marks.of(cell.method).copied_from).method is cell.declared:
+    if _marks.of(_marks.copied_from(cell.method)).method is cell.declared:
         messages.note(
             f"{cell.label} wraps {cell.declared.name}, so it inherits that method's declaration (its default "
             "hyperparameters, and how it is trained and tested)."

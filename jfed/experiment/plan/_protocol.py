@@ -17,7 +17,7 @@ from jfed.experiment._workloads.protocol import Offer
 from jfed.experiment.options import names
 from jfed.experiment.plan import _recipe
 from jfed.experiment.protocols import Protocol
-from jfed.local._keeping import KeepingWork, keeping_model
+from jfed.local._keeping import keeping_model
 from jfed.models.inputs import normalises_itself
 
 
@@ -117,7 +117,7 @@ def method_in(protocol: Protocol, algorithm: Algorithm, method: Callable, values
         protocol.local_models
         and has_only_global
         and declared.clients == "sampled"
-        and isinstance(values["work"], KeepingWork)
+        and getattr(values["work"], "keeps_optimizer", False)
     ):
         keeping = _by_name.call(method, values | {"work": keeping_model(values["work"])})
         algorithm = with_local_models(keeping, jax.eval_shape(values["model"].init, jax.random.key(0)))

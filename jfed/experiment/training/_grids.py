@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _marks, clients, mesh, report
+from jfed import _machine, clients, mesh, report
 from jfed._distributed import _processes
 from jfed._programs import _inventory
 from jfed._storage import _files
@@ -327,15 +327,16 @@ def _side_by_side(cell: Cell, traced: Lists, population: Population, examples: T
     def evaluate(state: Tree, **setting: Any) -> dict[str, jax.Array]:
         return _evaluated(cell.with_values(setting).made(), state, examples, population)
 
-    init, parts = cell.model.init, cell.with_values({name: x[0] for name, x in traced.items()}).made()
+    start, parts = None, cell.with_values({name: x[0] for name, x in traced.items()}).made()
     if cell.workload.start is not None:
         seeds = range(options["first_seed"], options["first_seed"] + options["seeds"])
-        init = _marks.add(functools.partial(init), start=_starts(cell, parts, population, seeds))
+        start = _starts(cell, parts, population, seeds)
     try:
         return sweep(
             make,
             traced,
-            init=init,
+            init=cell.model.init,
+            start=start,
             sampler=parts.sampler,
             population=population,
             evaluate=evaluate,

@@ -156,8 +156,8 @@ class Stepwise:
 
     def _reader(self, sampler: Sampler, source: Source) -> Callable[[int], Tree]:
         """`number of a call -> its batch`, on the host."""
-        rows: Any = _marks.of(sampler).rows
-        read: Any = _marks.of(source.load).reads_rows
+        rows: Any = _marks.of(sampler).reads.rows
+        read: Any = source.read
         draw = jax.jit(functools.partial(rows, int(np.sum(source.size, dtype=np.int64))))
 
         @functools.lru_cache(1)

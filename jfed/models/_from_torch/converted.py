@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _cpu, _marks, _reverse, _stopwatch, _torch, _validate, messages, tree
+from jfed import _cpu, _reverse, _stopwatch, _torch, _validate, messages, tree
 from jfed._distributed import _closures
 from jfed._jax import programs
 from jfed.core import Tree
@@ -140,7 +140,7 @@ class Converted:
             return self._measured(answer, params, request, key, real)
 
         model = Model(init_fn, apply_to_real_fn if self._training.needs_real else apply_fn)
-        _marks.add(model.apply, torch=self, scales_bytes=True, call=call_fn)
+        model = model._replace(converted=self, scales_bytes=True, methods=call_fn)
         return model if self._head is None else with_head(model, both_fn, _path(self._head))
 
     @_reverse.exact_after_training

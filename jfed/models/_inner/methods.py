@@ -1,6 +1,6 @@
 """Calls of a module's further methods and submodules, such as `encode`, and the choice among its outputs.
 
-A model offers them by the mark `call`, a function `(params, request, key, real)` that each wrapper of jfed passes on.
+A model offers them by `methods`, a function `(params, request, key, real)` that each wrapper of jfed passes on.
 """
 
 import difflib
@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks
 from jfed.core import Tree
 
 
@@ -41,7 +40,7 @@ class TracedVariable(ValueError):
 
 def call(model: Any, params: Tree, request: Request, key: jax.Array | None, real: jax.Array | None) -> Tree:
     """Computes a request under a model."""
-    function = _marks.of(model.apply).call
+    function = model.methods
     if function is None:
         raise ValueError(
             f"call({request.name!r}): jfed cannot reach the methods and layers of this model. Use a model from "
@@ -58,7 +57,7 @@ def call(model: Any, params: Tree, request: Request, key: jax.Array | None, real
 
 
 def passed_on(model: Any, prepare: Callable[[Tree], Tree] = lambda x: x) -> Callable:
-    """The mark `call` of a wrapper that has the parameters of a model, and may prepare its inputs."""
+    """The `methods` of a wrapper that has the parameters of a model, and may prepare its inputs."""
 
     def call_fn(params: Tree, request: Request, key: jax.Array | None, real: jax.Array | None) -> Tree:
         return call(model, params, request if request.x is None else request._replace(x=prepare(request.x)), key, real)

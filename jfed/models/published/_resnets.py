@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, tree
+from jfed import _validate, tree
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.interface import Model, classifier
@@ -174,8 +174,7 @@ def load(
         return features, layers.dense(params["head"], features)
 
     model = classifier(init, features_and_logits, head="head")
-    _marks.add(model.apply, normalises_images=True)
-    return model, init(jax.random.key(0))
+    return model._replace(normalises_images=True), init(jax.random.key(0))
 
 
 def _new_head(key: jax.Array, inputs: int, classes: int) -> Tree:

@@ -193,10 +193,9 @@ def model(layout: Tree, forward: Callable, norm: Norm | None = None) -> Model:
     """
     init = jax.jit(functools.partial(drawn, layout))
     made = classifier(init, forward if norm is None else _with_mode(forward, norm), head="head")
-    _marks.add(made.apply, scales_bytes=True, call=layers.call_dense)
     if norm is None or norm.kind == "group":
         _marks.add(made.apply, independent=True)
-    return made
+    return made._replace(scales_bytes=True, methods=layers.call_dense)
 
 
 def _with_mode(forward: Callable, norm: Norm) -> Callable:

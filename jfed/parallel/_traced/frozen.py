@@ -14,10 +14,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Var
 
-from jfed import _marks, _unread, _validate, tree
+from jfed import _unread, _validate, tree
 from jfed._jax import dataflow, programs
 from jfed._training import _keys
 from jfed.core import Tree
+from jfed.models.interface import as_model
 from jfed.models.parts import AnyModel, Part
 from jfed.parallel._traced.state import Layout, Shards
 
@@ -26,7 +27,7 @@ def declared(model: AnyModel) -> dict[str, Any]:
     """The frozen arrays that a model knows by their paths."""
     if isinstance(model, Part):
         return declared(model.model) | tree.by_path(model.frozen)
-    converted = _marks.of(model.apply).torch
+    converted = as_model(model).converted
     return {} if converted is None else converted.frozen()
 
 

@@ -70,7 +70,7 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     microbatch = jax.tree.map(lambda x: local(x, Split(0, x.shape[0]), request.microbatches), batch)
     key = jax.eval_shape(lambda: jax.random.key(0, impl="threefry2x32"))
     shapes, structure = jax.tree.flatten((request.params, microbatch, key))
-    if request.microbatches > 1 and _marks.of(request.loss).made_of is None:
+    if request.microbatches > 1 and _marks.of(request.loss).made_of.criterion is None:
         _losses.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _losses.total_of("on_mesh", request.loss)
     with _vocabulary.is_split(request.size("tensor") > 1):

@@ -17,9 +17,9 @@ import optax
 from jax import lax
 from jax.extend.core import Jaxpr
 
-from jfed import _marks, _reverse, tree
+from jfed import _reverse, tree
 from jfed._jax import dataflow
-from jfed._training import _keys
+from jfed._training import _declaration, _keys
 from jfed._training._declaration import Declaration
 from jfed.analysis.overlap import LOCAL_STEPS
 from jfed.core import Tree
@@ -82,7 +82,7 @@ class LocalRound:
             state, loss = (self._in_pieces if self._planned else on_workers)(state, parts, _keys.portable(key))
             return state, {"loss": jnp.mean(loss)}
 
-        self.whole = _marks.add(round_fn, declaration=Declaration(local.where, steps=local.steps, local_round=self))
+        self.whole = _declaration.mark(round_fn, Declaration(local.where, steps=local.steps, local_round=self))
 
     def begin(self, state: Tree, key: jax.Array) -> Midround:
         """The state before the first step of a round."""

@@ -215,7 +215,7 @@ def mean(
     where: str, workers: Workers, all_reduce: Callable | None, uplink: optax.GradientTransformation | None
 ) -> Mean:
     """Averages over workers by an all-reduce, after an uplink if there is one; without an all-reduce, by gathering."""
-    compressor, exact = _marks.of(all_reduce).compresses or (None, None)
+    compressor, exact, _ = _marks.of(all_reduce).compresses
     if uplink is not None and compressor is not None:
         raise ValueError(
             f"{where}(all_reduce=..., uplink=...): both the uplink and this all-reduce compress, and only one of them "

@@ -189,7 +189,7 @@ def batches(batch_size: int, *, key: jax.Array) -> Callable:
         size = jax.tree.leaves(population.examples)[0].shape[0]
         return tree.take(population.examples, _rows(words, batch_size, size, t))
 
-    return _marks.add(sample, rows=functools.partial(_rows, words, batch_size))
+    return _marks.add(sample, reads=_marks.Reading(functools.partial(_rows, words, batch_size)))
 
 
 def _rows(words: jax.Array, batch_size: int, size: Any, t: jax.Array) -> jax.Array:

@@ -24,8 +24,7 @@ from jax.sharding import Mesh
 from jfed import _validate, compress, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
-from jfed._training import _optimizer
-from jfed._training._declaration import Declared
+from jfed._training import _declaration, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 from jfed.parallel.replicated._rounds import LocalRound
@@ -224,4 +223,6 @@ def _seldom(local: _local.Local, all_reduce: Callable | None, uplink: optax.Grad
         return before._replace(params=params, outer=outer, uplink=link), value
 
     rounds = LocalRound(local, DiLoCoState, own=("inner", "uplink"), end=synchronise, averages_loss=True)
-    return Declared(init_fn, rounds.whole, lambda state: _optimizer.evaluated(state.params, state.outer))
+    return _declaration.explicit(
+        Algorithm(init_fn, rounds.whole, lambda state: _optimizer.evaluated(state.params, state.outer))
+    )

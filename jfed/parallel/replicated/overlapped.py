@@ -23,8 +23,7 @@ from jax.sharding import Mesh
 from jfed import _reverse, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
-from jfed._training import _optimizer
-from jfed._training._declaration import Declared
+from jfed._training import _declaration, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 from jfed.parallel.replicated._rounds import Exchange, LocalRound
@@ -164,7 +163,7 @@ def streaming_diloco(
         kept_model="local",
         has_delay=delay > 0,
     )
-    return Declared(init_fn, rounds.whole, params_fn)
+    return _declaration.explicit(Algorithm(init_fn, rounds.whole, params_fn))
 
 
 def _with(params: Tree, fragment: Tree) -> Tree:
@@ -239,10 +238,12 @@ def eager_diloco(
         params, held = local.outer_step(turn, tree.with_running(eager, change), before.outer, before.params)
         return before._replace(params=params, outer=held, uplink=link, change=change), local.share(turn, now.losses)
 
-    return Declared(
-        init_fn,
-        LocalRound(local, EagerState, own=EagerState._fields[:-1], end=synchronise).whole,
-        lambda state: _reverse.as_trained(
-            jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer))
-        ),
+    return _declaration.explicit(
+        Algorithm(
+            init_fn,
+            LocalRound(local, EagerState, own=EagerState._fields[:-1], end=synchronise).whole,
+            lambda state: _reverse.as_trained(
+                jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer))
+            ),
+        )
     )

@@ -19,8 +19,7 @@ from jax.sharding import Mesh
 from jfed import _axis, _reverse, _validate, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
-from jfed._training import _optimizer
-from jfed._training._declaration import Declared
+from jfed._training import _declaration, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 from jfed.parallel.replicated._rounds import LocalRound
@@ -115,7 +114,9 @@ def gossip_diloco(
         return _reverse.as_trained(mean)
 
     round_fn = LocalRound(local, GossipState, own=("params", "outer", "inner"), end=synchronise).whole
-    return Declared(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))
+    return _declaration.explicit(
+        Algorithm(init_fn, round_fn, params_fn, lambda state, i: tree.take(models_of(state), i))
+    )
 
 
 def partners(workers: int, round: jax.Array | int, *, seed: int = 0) -> jax.Array:

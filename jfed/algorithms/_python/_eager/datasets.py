@@ -14,6 +14,7 @@ import numpy as np
 from jfed import _torch
 from jfed.core import Tree
 from jfed.models._inner import methods
+from jfed.models.interface import as_model
 
 _CHUNK = 64  # examples that one call of a program converts
 
@@ -95,7 +96,7 @@ def _prepared(model: Any, params: Tree, rows: Tree) -> Tree:
     is_named = isinstance(rows, Mapping) and "x" in rows
     x, others = (rows["x"], {name: x for name, x in rows.items() if name != "x"}) if is_named else (rows, {})
     request = methods.Request("", x, ((), (), (), others, {}), methods.own_examples)
-    examples = methods.call(model, params, request, None, None)
+    examples = methods.call(as_model(model), params, request, None, None)
     return examples if is_named else examples["x"]
 
 

@@ -109,7 +109,7 @@ class EagerClients(Clients):
         seed = int(np.random.SeedSequence([seed_of(shared.key), slot.id]).generate_state(1)[0])
         rows = datasets.rows_of(cohort.examples, slot.start, slot.size)
         client = jax.tree.map(lambda x: x[0], self._cohort_of([slot], 1))
-        attack = _marks.of(method.work.finish).poisons
+        attack = method.work.poisons
         attacks = attack is not None and bool(attack.is_malicious(shared, client))
         _effects.report([_effects.Event("acted", "attack")] * (attack is not None))
         if attacks:

@@ -17,6 +17,7 @@ from jfed._training._declaration import wrapped
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Cohort, Population, Tree
 from jfed.models._inner import auxiliary
+from jfed.models.interface import as_model
 
 
 class Counted(NamedTuple):
@@ -88,7 +89,7 @@ def with_seen_classes(model: Any, stages: Stages) -> tuple[Callable, Callable, C
         return of_logits((), {"x": logits_fn(params, batch), "y": batch["y"]})
 
     loss = loss_of_real_fn if takes_real else _marks.carry(model.apply, loss_fn, "independent")
-    return _marks.add(loss, made_of=(model.apply, models.cross_entropy_of), masks=masked), metrics_fn, logits_fn
+    return _marks.add(loss, made_of=_marks.Loss(model.apply, models.cross_entropy_of, masked)), metrics_fn, logits_fn
 
 
 def among_classes(model: Any, classes: Sequence[int]) -> models.Model:
@@ -98,4 +99,5 @@ def among_classes(model: Any, classes: Sequence[int]) -> models.Model:
         logits = model.apply(params, x, *arguments, **options)
         return Stages.only(jnp.asarray(np.isin(np.arange(logits.shape[-1]), classes)), logits)
 
-    return models.Model(model.init, _marks.carry(model.apply, apply, "torch", "graph", "members", "call"))
+    kept = ("converted", "graph_parts", "members", "methods")
+    return models.Model(model.init, apply, **{name: getattr(as_model(model), name) for name in kept})

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks
 from jfed.core import Population, Tree
 from jfed.data._corpus._token_shards import Joined
 from jfed.data.source import Source
@@ -85,7 +84,7 @@ class Windows:
             return {"x": own[:-1].reshape(-1, self.length), "y": own[1:].reshape(-1, self.length)}
 
         row = dict.fromkeys("xy", jax.ShapeDtypeStruct((self.length,), self.tokens.dtype))
-        return Source(self.size.astype(np.int32), row, _marks.add(load, reads_rows=self.read))
+        return Source(self.size.astype(np.int32), row, load, self.read)
 
 
 class Text(NamedTuple):

@@ -303,7 +303,7 @@ def _streamed(request: Request, clients: Clients, windows: Windows) -> _Streamed
 
 def _in_epochs(steps: int, size: int, key: jax.Array) -> Sampler:
     """The sampler of H batches of `parallel.batches` at once, [H B, T]."""
-    of_step: Any = _marks.of(parallel.batches(size, key=key)).rows
+    of_step: Any = _marks.of(parallel.batches(size, key=key)).reads.rows
 
     def rows(count: int, t: jax.Array) -> jax.Array:
         return jax.vmap(lambda step: of_step(count, t * steps + step))(jnp.arange(steps)).reshape(-1)
@@ -311,7 +311,7 @@ def _in_epochs(steps: int, size: int, key: jax.Array) -> Sampler:
     def sample(population: Population, key: jax.Array, t: jax.Array) -> Tree:
         return jax.tree.map(lambda x: x[rows(len(x), t)], population.examples)
 
-    return _marks.add(sample, rows=rows)
+    return _marks.add(sample, reads=_marks.Reading(rows))
 
 
 def _windows_read(work: ClientWork, cohort: Cohort) -> jax.Array:
@@ -352,4 +352,4 @@ def _with_next_windows(sampler: Sampler, count: int) -> Sampler:
         size, parts = jnp.minimum(cohort.size, count), jnp.maximum(-(-cohort.size // count), 1)
         return cohort._replace(start=cohort.start + jnp.minimum(t % parts * count, cohort.size - size), size=size)
 
-    return _marks.add(sample, most_rows=count)
+    return _marks.add(sample, reads=_marks.Reading(most=count))
