@@ -85,7 +85,10 @@ def main(arguments: list[str] | None = None) -> int:
         _help.end_if_asked(options)
     if name in _COMMANDS:
         is_long = name == "compare"
-        with _stopwatch.running(_SOON) if is_long else contextlib.nullcontext(), _machine.old_garbage_kept():
+        with (
+            _stopwatch.running(_SOON, in_command=True) if is_long else contextlib.nullcontext(),
+            _machine.old_garbage_kept(),
+        ):
             from jfed._distributed import _sigterm
 
             command = pkgutil.resolve_name(f"jfed.experiment.{_COMMANDS[name]}")

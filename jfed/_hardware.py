@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
-from jfed import _machine, messages
+from jfed import _machine, _tracing, messages
 from jfed._distributed import _processes
 
 _OF_A_GPU = 0.75  # the share of its memory that JAX takes by default
@@ -131,17 +131,14 @@ _BY_DEVICE_KIND = {
     **dict.fromkeys(("TPU v6 lite", "TPU v6e"), KNOWN["v6e"]),
 }
 
-absent = jax.make_user_context(default_value=None)
-"""The `Accelerator` in place of this machine's. It is a context of JAX, which keeps these traces from all others."""
-
 
 def present() -> Accelerator:
     """The accelerator for which programs are traced now, with the memory that JAX may use of it.
 
     One that the table lacks is measured. Its links are not, and count as slow: those of an L4, or of a TPU v4.
     """
-    if absent.value is not None:
-        return absent.value
+    if _tracing.now().absent is not None:
+        return _tracing.now().absent
     device, memory = _machine.device(), _machine.device_memory()
     if device.device_kind == "cpu":
         return _traced_on_a_cpu()._replace(memory=memory)

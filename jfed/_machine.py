@@ -20,6 +20,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from jfed import _tracing
 from jfed._storage import _files
 
 if TYPE_CHECKING:
@@ -210,9 +211,7 @@ def on_accelerator() -> bool:
     """Whether programs that are traced now run on a GPU or TPU, unless their arguments lie elsewhere."""
     import jax
 
-    from jfed import _hardware
-
-    if _hardware.absent.value is not None:
+    if _tracing.now().absent is not None:
         return True
     default = jax.config.jax_default_device
     return (getattr(default, "platform", default) or jax.default_backend()) != "cpu" and not is_beside_accelerators()
@@ -222,10 +221,8 @@ def host_runs_loops() -> bool:
     """Whether the host waits for the device in every turn of a loop of unknown length, as it does for a GPU."""
     import jax
 
-    from jfed import _hardware
-
-    if _hardware.absent.value is not None:
-        return _hardware.absent.value.is_gpu
+    if _tracing.now().absent is not None:
+        return _tracing.now().absent.is_gpu
     return on_accelerator() and jax.default_backend() != "tpu"
 
 
@@ -241,10 +238,8 @@ def can_call_host() -> bool:
 
 def device_memory() -> float:
     """Bytes that JAX may use on one accelerator, whether in use or not; those of a T4 if the device does not tell."""
-    from jfed import _hardware
-
-    if _hardware.absent.value is not None:
-        return _hardware.absent.value.memory
+    if _tracing.now().absent is not None:
+        return _tracing.now().absent.memory
     stats = device().memory_stats() or {}
     return stats.get("bytes_limit") or 11.7e9
 

@@ -12,8 +12,13 @@ from typing import Any, NamedTuple, cast
 from jfed import _marks
 from jfed._records import Record
 
-_is_inside = contextvars.ContextVar("is_inside", default=False)
-_listeners: contextvars.ContextVar[tuple[set[str], ...]] = contextvars.ContextVar("listeners", default=())
+
+class _Listener(NamedTuple):
+    names: set[str]  # of the factories that have been called
+    is_factory: bool
+
+
+_listeners: contextvars.ContextVar[tuple[_Listener, ...]] = contextvars.ContextVar("listeners", default=())
 
 
 class Origin(NamedTuple):
@@ -30,16 +35,12 @@ def recorded[Function: Callable[..., Any]](factory: Function) -> Function:
     """Marks the functions that a public factory makes with its call; the factories that it calls are not recorded."""
 
     def make(*args: Any, **kwargs: Any) -> Any:
-        if _is_inside.get():
+        if any(listener.is_factory for listener in _listeners.get()):
             _announce(factory)
             return factory(*args, **kwargs)
-        outside = _is_inside.set(True)
-        try:
-            with calls() as factories:
-                _announce(factory)
-                result = factory(*args, **kwargs)
-        finally:
-            _is_inside.reset(outside)
+        with calls(is_factory=True) as factories:
+            _announce(factory)
+            result = factory(*args, **kwargs)
         given = {id(function) for argument in (*args, *kwargs.values()) for function in _functions(argument)}
         made = {id(one): one for one in _functions(result) if id(one) not in given and _is_new(one)}
         others = tuple(None if id(part) in made else part for part in _fields(result))
@@ -52,10 +53,10 @@ def recorded[Function: Callable[..., Any]](factory: Function) -> Function:
 
 
 @contextlib.contextmanager
-def calls() -> Iterator[set[str]]:
+def calls(*, is_factory: bool = False) -> Iterator[set[str]]:
     """Yields a set that collects the public names of the recorded factories which a block calls."""
     names: set[str] = set()
-    before = _listeners.set((*_listeners.get(), names))
+    before = _listeners.set((*_listeners.get(), _Listener(names, is_factory)))
     try:
         yield names
     finally:
@@ -81,7 +82,7 @@ def of(value: Any) -> Origin | None:
 
 
 def _announce(factory: Callable) -> None:
-    for names in _listeners.get():
+    for names, _ in _listeners.get():
         names.add(public_name(factory))
 
 

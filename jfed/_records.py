@@ -1,7 +1,7 @@
 """Records of functions with facts about them, such as an `Algorithm` with its declaration."""
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
 
@@ -24,6 +24,14 @@ class Record:
         """Those that differ from their defaults."""
         fields = [field for field in dataclasses.fields(self) if not field.compare]
         return {x.name: getattr(self, x.name) for x in fields if getattr(self, x.name) is not x.default}
+
+    def tree_flatten(self) -> tuple[tuple, None]:
+        """For a record that is a pytree of its functions, so that `jax.tree.map(jax.jit, method)` works."""
+        return tuple(self), None
+
+    @classmethod
+    def tree_unflatten(cls, _: None, functions: Iterable[Any]) -> Self:
+        return cls(*functions)
 
     def _replace(self, **changes: Any) -> Self:
         return dataclasses.replace(self, **changes)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine
+from jfed import _machine, _tracing
 
 SHARES = (1.0, 7 / 8, 3 / 4, *(2.0**-i for i in range(1, 13)))
 """Of the clients that have at least the sizes of a `Spread`."""
@@ -29,14 +29,12 @@ _ASSUMED = (0.15, 0.5, 0.63, 0.88, 1.24, 1.57, 1.9, 2.24, 2.59, 2.96, 3.34, 3.74
 
 _EQUAL = 0.1  # the deviation of sizes over their mean, below which clients count as equal
 
-_current = jax.make_user_context(default_value=None)  # of JAX, so that it keeps the traces of different spreads apart
-
 
 def mean_size(population: Any) -> int:
     """The rows of examples for each client, which shapes tell even if sizes are traced; 0 if that is not known."""
     rows = [np.shape(leaf)[0] for leaf in jax.tree.leaves(population.examples) if np.ndim(leaf)]
     if not rows:
-        return 0 if _current.value is None else _current.value.mean
+        return 0 if _tracing.now().spread is None else _tracing.now().spread.mean
     return max(rows[0] // np.shape(population.size)[0], 1)
 
 
@@ -45,8 +43,8 @@ def of_run(population: Any) -> Spread | None:
 
     So the partitions of most seeds share one program. It is None on a CPU, and if the sizes cannot be read.
     """
-    if _current.value is not None:
-        return _current.value
+    if _tracing.now().spread is not None:
+        return _tracing.now().spread
     size = getattr(population, "size", None)
     is_readable = isinstance(size, np.ndarray | jax.Array) and not isinstance(size, jax.core.Tracer)
     if not is_readable or not _machine.on_accelerator() or not getattr(size, "is_fully_addressable", True):
@@ -69,7 +67,7 @@ def _relative(sizes: np.ndarray) -> tuple[float, ...]:
 
 def using(spread: Spread | None) -> contextlib.AbstractContextManager:
     """Within this block, this thread traces its cohorts for a spread."""
-    return contextlib.nullcontext() if spread is None else _current(spread)
+    return contextlib.nullcontext() if spread is None else _tracing.changed(spread=spread)
 
 
 def typical(population: Any) -> np.ndarray:

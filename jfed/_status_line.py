@@ -68,9 +68,9 @@ class StatusLine:
 
 
 @contextlib.contextmanager
-def ticking(words: Callable[[], str] = lambda: "working") -> Iterator[None]:
-    """Shows the `words` during each silence of a block, if stderr is a terminal and notes are not hidden."""
-    with _on_terminal() if not _words and _is_terminal() else contextlib.nullcontext():
+def ticking(words: Callable[[], str] = lambda: "working", *, in_command: bool = True) -> Iterator[None]:
+    """Shows the `words` during each silence within a command, if stderr is a terminal and notes are not hidden."""
+    with _on_terminal() if in_command and not _words and _is_terminal() else contextlib.nullcontext():
         _words.append(words)
         try:
             yield

@@ -58,8 +58,11 @@ class Stopwatch:
 
 
 @contextlib.contextmanager
-def running(first: float = _PATIENCE) -> Iterator[Stopwatch]:
-    """Yields the stopwatch that runs already, or runs one in this block, which is silent for the `first` seconds."""
+def running(first: float = _PATIENCE, *, in_command: bool = False) -> Iterator[Stopwatch]:
+    """Yields the stopwatch that runs already, or runs one in this block, which is silent for the `first` seconds.
+
+    Only a command may take over the terminal for a status line.
+    """
     if (watch := _running.get()) is not None:
         yield watch
         return
@@ -75,7 +78,7 @@ def running(first: float = _PATIENCE) -> Iterator[Stopwatch]:
         thread.start()
     before = _running.set(watch)
     try:
-        with _status_line.ticking(lambda: " ".join(watch.stack[-1]).strip()):
+        with _status_line.ticking(lambda: " ".join(watch.stack[-1]).strip(), in_command=in_command):
             yield watch
     finally:
         _running.reset(before)

@@ -62,14 +62,6 @@ def is_concrete(value: Any) -> bool:
     return not any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(value))
 
 
-def has_value(where: str, name: str, value: Any, cure: str, *, decides: str = "the shape of an array") -> None:
-    """Raises a `ValueError` if a float is traced that decides a shape, or what is computed on the host."""
-    from jfed._user_code._purity import NeedsValue  # which imports JAX
-
-    if not is_concrete(value):
-        raise NeedsValue(f"{where}({name}=<traced>): {name} decides {decides}. {cure}.")
-
-
 def is_whole(value: Any, low: int = 0) -> bool:
     """Whether `value` is a whole number, of Python or numpy, of at least `low`."""
     return not isinstance(value, bool) and isinstance(value, int | np.integer) and value >= low

@@ -285,6 +285,7 @@ class Precise(NamedTuple):
     message: Tree
 
 
+@jax.tree_util.register_pytree_node_class
 @dataclasses.dataclass(frozen=True)
 class Algorithm(Record):
     """A method of distributed learning, federated or decentralised.

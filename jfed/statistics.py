@@ -17,25 +17,13 @@ import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _axis, _reverse
+from jfed import _axis, _reverse, _tracing
 from jfed._jax import bodies, dataflow
 from jfed._programs import _pruning
+from jfed._running import is_running
 from jfed.core import Tree
 
-# Whether the gradient of `measure` counts passes. JAX traces compiled functions anew when such a context changes.
-_counts_passes = jax.make_user_context(default_value=False)
-_labels_changes = jax.make_user_context(default_value=False)  # whether it labels them, so that `vjp` can find them
 _CHANGE = "jfed_change_of_statistics"
-
-
-class Running(NamedTuple):
-    """A node of `params` that holds running statistics.
-
-    Attributes:
-      value: the statistics, any tree of arrays.
-    """
-
-    value: Tree
 
 
 class Auxiliary(NamedTuple):
@@ -46,11 +34,6 @@ class Auxiliary(NamedTuple):
     """
 
     value: Tree
-
-
-def is_running(node: Any) -> bool:
-    """Whether a node of `params` holds running statistics; for `jax.tree.map(..., is_leaf=is_running)`."""
-    return isinstance(node, Running)
 
 
 @_reverse.exact_after_training
@@ -100,9 +83,9 @@ def _mean_over_devices(change: jax.Array, old: jax.Array) -> jax.Array:
 
 def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree, Tree, Tree]:
     change, typed_zeros = residuals
-    if _counts_passes.value:  # a layer that a pass does not use has no change
+    if _tracing.now().counts_passes:  # a layer that a pass does not use has no change
         change = jax.tree.map(lambda x: jnp.where(jnp.any(x != 0), jnp.ones_like(x), x), change)
-    if _labels_changes.value:
+    if _tracing.now().labels_statistics:
         change = jax.tree.map(lambda x: checkpoint_name(x, _CHANGE), change)
         # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
         return output, change, None
@@ -139,7 +122,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     def pull(cotangent: Tree) -> tuple:
         gradients = summed(cotangent)
         totals = _statistics(gradients)
-        with _counts_passes(True):
+        with _tracing.changed(counts_passes=True):
             counting, reads_cotangent = _backward_pass(summed, cotangent)
         if reads_cotangent:  # the loss itself has a slope at the statistics, or is a call that hides whether it has
             changes = _pruning.labelled_terms(_backward_pass(summed, cotangent)[0], _CHANGE)
@@ -171,7 +154,7 @@ def _with_statistics(tree: Tree, leaves: list[jax.Array]) -> Tree:
 
 def _backward_pass(pull: Callable, cotangent: Tree) -> tuple[ClosedJaxpr, bool]:
     """`_needed` for the gradients at running statistics, with labels on the changes that `measure` gives."""
-    with _labels_changes(True):
+    with _tracing.changed(labels_statistics=True):
         return _needed(lambda cotangent: _statistics(pull(cotangent)), cotangent)
 
 

@@ -29,7 +29,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import _hardware, core, mesh, models, parallel, report, tree
+from jfed import _hardware, _tracing, core, mesh, models, parallel, report, tree
 from jfed._training import _declaration
 from jfed.analysis import count
 from jfed.experiment._workloads.distributed import costs
@@ -105,7 +105,7 @@ def random_plan(seed: int) -> Plan:
 
 def predicted(plan: Plan) -> dict[str, Any]:
     """The needs of each phase, as a dry run counts them on virtual devices."""
-    with _hardware.absent(_hardware.KNOWN["a100"]):
+    with _tracing.changed(absent=_hardware.KNOWN["a100"]):
         method, model, batch = plan.made(jax.devices())
         evaluator = Evaluator(training_of(method), method.params, models.metrics(model))
         return Forecast(method, model, batch).phases(

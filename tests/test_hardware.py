@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from jfed import _hardware, _machine
+from jfed import _hardware, _machine, _tracing
 from jfed._distributed import _processes
 from jfed._hardware import Rates
 
@@ -77,7 +77,7 @@ def test_cards_in_pcie_slots_have_no_nvlink(seen):
 
 
 def test_a_dry_run_replaces_the_present_device(seen):
-    with _hardware.absent(_hardware.KNOWN["t4"]):
+    with _tracing.changed(absent=_hardware.KNOWN["t4"]):
         assert seen("NVIDIA X1") == _hardware.KNOWN["t4"]
 
 

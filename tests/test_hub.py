@@ -28,7 +28,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if hub.silent and hub.silent in self.path:
             hub.closing.wait(5)  # then it answers, so that a client without a time limit fails the test
         body = None
-        if self.path.startswith(f"/api/models/{NAME}"):
+        if self.path.startswith(f"/api/models/{NAME}/tree/"):
+            files = hub.commits[self.path.partition("?")[0].rpartition("/")[2]]
+            body = json.dumps([{"type": "file", "path": x, "size": len(files[x]), "oid": "0" * 40} for x in files])
+        elif self.path.startswith(f"/api/models/{NAME}"):
             body = json.dumps({"id": NAME, "sha": commit, "siblings": [{"rfilename": x} for x in hub.commits[commit]]})
         elif self.path.startswith(f"/{NAME}/resolve/"):
             revision, file = self.path.split("/", 5)[4:]
@@ -104,28 +107,19 @@ def test_a_partly_filled_cache_is_completed_and_never_passes_for_whole(hub):
     hub.down = True
     with pytest.warns(UserWarning, match="may be incomplete"):
         fetched(_hub.SMALL_FILES)
-    with pytest.raises(ValueError, match="the cache lacks model-2.safetensors.*check the network"):
-        fetched(_hub.WEIGHTS)
     hub.down = False
     assert "vocab.txt" in fetched(_hub.SMALL_FILES)
+    hub.down = True
+    with pytest.raises(ValueError, match="does not have all files.*check the network"):
+        fetched(_hub.WEIGHTS)
+    hub.down = False
     assert fetched(_hub.WEIGHTS) == SMALL | INDEX | SHARDS
 
 
-def test_a_silent_hub_is_given_up_and_half_a_download_is_not_used(hub, monkeypatch):
-    with (
-        monkeypatch.context() as patch,
-        pytest.raises(ValueError, match="Timeout.*check the network, or give a folder"),
-    ):
-        patch.setattr(_hub.download, "_WAIT_FOR_LIST", 0.05)
-        hub.silent = "/api/models"
-        fetched(_hub.SMALL_FILES)
-    by_another_program("config.json")
-    monkeypatch.setattr(_hub.download, "_WAIT_FOR_FILE", 0.05)
-    hub.silent = "vocab.txt"
-    with pytest.raises(ValueError, match="Timeout"):
-        fetched(_hub.SMALL_FILES)
-    hub.down = True
-    with pytest.raises(ValueError, match="the cache lacks vocab.txt"):
+def test_a_silent_hub_is_given_up(hub, monkeypatch):
+    monkeypatch.setattr(_hub.download, "_PATIENCE", 0.05)
+    hub.silent = "/api/models"
+    with pytest.raises(ValueError, match="Timeout.*check the network, or give a folder"):
         fetched(_hub.SMALL_FILES)
 
 
@@ -140,7 +134,7 @@ def test_weights_come_from_the_commit_of_the_cached_config(hub):
 def test_an_adapter_needs_no_config_and_one_file_of_weights_no_shards(hub):
     adapter = {"adapter_config.json": "{}", "adapter_model.safetensors": "a"}
     hub.commits[OLD] = adapter | INDEX | SHARDS | {"model.safetensors": "m"}
-    assert fetched(_hub.ADAPTER) == adapter
+    assert fetched((*_hub.SMALL_FILES, *_hub.ADAPTER)) == adapter
     assert fetched(_hub.WEIGHTS) == adapter | {"model.safetensors": "m"}
 
 
@@ -160,24 +154,23 @@ def test_classes_are_named_by_number_and_num_labels_wins():
         _hub.class_names({"num_labels": 10**7})
 
 
-def test_a_cache_that_was_put_together_by_hand_serves_or_names_its_commit(tmp_path, monkeypatch):
+def test_a_cache_that_was_put_together_by_hand_serves(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     snapshot = tmp_path / "models--some--model" / "snapshots" / ("a" * 40)
     snapshot.mkdir(parents=True)
     (snapshot / "config.json").write_text("{}")
-    with pytest.raises(ValueError, match=f"revision='{snapshot.name}'"):
-        _hub.folder("pretrained", "some/model", ["config.json"], None)
     (snapshot.parents[1] / "refs").mkdir()
-    (snapshot.parents[1] / "refs" / "main").write_text(f"{snapshot.name}\n")
-    assert _hub.folder("pretrained", "some/model", ["config.json"], None) == snapshot
+    (snapshot.parents[1] / "refs" / "main").write_text(snapshot.name)
+    with pytest.warns(UserWarning, match="may be incomplete"):
+        assert _hub.folder("pretrained", "some/model", ["config.json"], None) == snapshot
 
 
 def test_the_cache_is_searched_in_a_process_that_has_not_used_the_hub(tmp_path):
     code = "from jfed import _hub; _hub.folder('pretrained', 'some/model', ['config.json'], None)"
     env = os.environ | {"HF_HUB_CACHE": str(tmp_path), "HF_HUB_OFFLINE": "1"}
     ran = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True)
-    assert f"the cache {tmp_path} does not have this model" in ran.stderr.splitlines()[-1]
+    assert f"the cache {tmp_path} does not have all files" in ran.stderr.splitlines()[-1]
 
 
 def test_the_files_of_a_dense_module_are_downloaded_and_a_failure_only_warns(hub):

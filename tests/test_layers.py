@@ -194,7 +194,7 @@ def test_only_messages_and_errors_read_the_frames_of_callers():
     assert found == {
         *("messages.py", "_status_line.py", "_training/_callers.py", "_training/_declaration.py", "run/_quiet.py"),
         *("run/debugging.py", "models/_from_torch/recording.py"),
-        *("_user_code/_purity/__init__.py", "_user_code/_purity/_snapshot.py"),
+        "_user_code/_purity/_snapshot.py",
     }
 
 

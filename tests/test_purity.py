@@ -79,6 +79,8 @@ def draws():
     return {
         "numpy": lambda x: x + np.random.normal(),
         "python": lambda x: x + random.gauss(0, 1),
+        "unseeded of python": lambda x: x + random.Random().random(),
+        "seed of None": lambda x, seed=None: x + np.random.default_rng(seed).normal(),
         "closure": lambda x: x + own.random(),
         "bound": lambda x: x + draw(),
         "helper": lambda x: x + noise_of(rng),

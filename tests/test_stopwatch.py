@@ -88,7 +88,7 @@ def test_a_long_step_of_a_comparison_ticks_on_a_terminal():
     code = """
 import sys, time
 from jfed import _stopwatch
-with _stopwatch.running(), _stopwatch.doing("training", "ours"):
+with _stopwatch.running(in_command=True), _stopwatch.doing("training", "ours"):
     time.sleep(4)
 assert "write" not in vars(sys.stderr)
 """
@@ -103,7 +103,7 @@ assert "write" not in vars(sys.stderr)
 def test_the_status_line_leaves_a_prompt_of_input_alone():
     code = """
 from jfed import _stopwatch
-with _stopwatch.running(), _stopwatch.doing("training", "ours"):
+with _stopwatch.running(in_command=True), _stopwatch.doing("training", "ours"):
     input("Go on? ")
 """
     reader, writer = pytest.importorskip("pty").openpty()

@@ -192,10 +192,10 @@ def takes_mesh[Function: Callable[..., Any]](factory: Function) -> Function:
         if callable(made):
             return on_given_mesh(made, mesh, lambda *given, **named: plain()(*given, **named))
 
-        def field(i: int) -> Callable:
-            return on_given_mesh(made[i], mesh, lambda *given, **named: plain()[i](*given, **named))
+        def field(name: str, function: Callable) -> Callable:
+            return on_given_mesh(function, mesh, lambda *given, **named: getattr(plain(), name)(*given, **named))
 
-        return made._make(field(i) if callable(one) else one for i, one in enumerate(made))
+        return type(made)(*(field(name, x) if callable(x) else x for name, x in made._asdict().items()))
 
     _marks.in_place_of(factory, make)
     return cast(Function, make)

@@ -17,16 +17,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _machine, _marks, messages
+from jfed import _machine, _marks, _tracing, messages
 from jfed._jax import bodies, compatibility, unread
 from jfed._jax.equality.content import content
 from jfed._programs import _executables, _fixed, _rows
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
-
-probing = jax.make_user_context(default_value=False)
-"""Whether a probe runs. Mixed precision then does not round, which would look like an influence, or hide one."""
 
 _FEW = 8  # examples that the function is run on, if it takes so few
 _LARGE = 10**8  # numbers in `params`, above which it is not run
@@ -131,7 +128,7 @@ def _traced(function: Callable[..., Tree], params: Tree, batch: Tree, rest: tupl
         some = jax.tree.map(lambda x, rows=rows: jax.ShapeDtypeStruct((rows, *x.shape[1:]), x.dtype), batch)
         try:
             # A function of its own, since JAX would keep the trace, with values of a surrounding one.
-            with probing(True):
+            with _tracing.changed(is_probe=True):
                 return jax.make_jaxpr(lambda *args: function(*args))(params, some, *rest)
         except messages.ResultInDoubt:  # which may be raised only once
             raise
@@ -162,7 +159,7 @@ def _probe(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
             return np.stack([a, b])[which_batch, np.arange(rows)]
 
         def results(batch: list) -> list[np.ndarray]:
-            with probing(True):
+            with _tracing.changed(is_probe=True):
                 found = run(*others[: which.start], *batch, *others[which.stop :])
             return [np.asarray(x, float) for x in found]
 

@@ -206,6 +206,7 @@ primitive.to_lojax = _expanded  # type: ignore[method-assign]
 mlir.register_lowering(primitive, _lowered)
 compatibility.check_by_program(primitive, lambda *operands, call_jaxpr: call_jaxpr)
 ad.primitive_jvps[primitive] = _jvp
+ad.primitive_jvps[linear.primitive] = functools.partial(linear.jvp, call)
 ad.primitive_transposes[primitive] = _transpose
 batching.fancy_primitive_batchers[primitive] = _batch
 pe.dce_rules[primitive] = pe.dce_jaxpr_closed_call_rule

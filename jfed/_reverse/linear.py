@@ -95,10 +95,8 @@ def _transpose(cotangents: Sequence, *operands: Any, linear: Linear) -> list:
     return [x if ad.is_undefined_primal(operand) else None for x, operand in zip(gradients, operands, strict=True)]
 
 
-def _jvp(primals: Sequence, tangents: Sequence, *, linear: Linear) -> tuple[list, list]:
-    """A second derivative is that of the forward form."""
-    from jfed._reverse.call import call
-
+def jvp(call: Callable, primals: Sequence, tangents: Sequence, *, linear: Linear) -> tuple[list, list]:
+    """A second derivative is that of the forward form, within a `call`."""
     varies = are_given(tangents)
 
     def function(*some: Any) -> list:
@@ -140,6 +138,5 @@ primitive.def_effectful_abstract_eval(lambda *_, linear: (linear.results, linear
 operations.declare(primitive, operations.Row(plain=_forward))
 mlir.register_lowering(primitive, mlir.lower_fun(_forward, multiple_results=True))
 compatibility.check_by_program(primitive, _program)
-ad.primitive_jvps[primitive] = _jvp
 ad.primitive_transposes[primitive] = _transpose
 batching.fancy_primitive_batchers[primitive] = _batch

@@ -21,6 +21,7 @@ from jfed import _marks
 from jfed._jax import bodies, compatibility
 from jfed._reverse import mending
 from jfed._reverse.call import bound, calling
+from jfed._running import is_running
 from jfed.core import Tree
 
 _results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()
@@ -82,6 +83,4 @@ def _tracers(tree: Tree) -> list[jax.core.Tracer]:
 
 
 def _statistics(tree: Tree) -> list[Tree]:
-    from jfed.statistics import is_running
-
     return list(filter(is_running, jax.tree.leaves(tree, is_leaf=is_running)))

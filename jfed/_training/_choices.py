@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _marks, _sizes, messages
+from jfed import _machine, _marks, _sizes, _tracing, messages
 from jfed._storage import _files, _formats
 from jfed.core import ClientWork, Shared, Tree
 
@@ -37,8 +37,6 @@ class Choice(NamedTuple):
 
 
 Choices = tuple[Choice, ...]
-
-_of_run = jax.make_user_context(default_value=None)  # so that JAX keeps the traces of different choices apart
 
 
 def default(work: ClientWork, shared: Tree) -> Choice:
@@ -63,14 +61,14 @@ def current() -> Choices:
     """Those of the run that is training, or else the machine's. Processes might have different ones, and take none."""
     if not _machine.on_accelerator():
         return ()
-    if _of_run.value is not None:
-        return _of_run.value
+    if _tracing.now().choices is not None:
+        return _tracing.now().choices
     return tuple(choice for choice in _of_machine() if choice.device == _device()) if jax.process_count() == 1 else ()
 
 
 def using(choices: Choices) -> contextlib.AbstractContextManager:
     """Within this block, this thread takes these choices."""
-    return _of_run(choices) if _machine.on_accelerator() else contextlib.nullcontext()
+    return _tracing.changed(choices=choices) if _machine.on_accelerator() else contextlib.nullcontext()
 
 
 def throughout[Item](choices: Choices, items: Iterator[Item]) -> Iterator[Item]:

@@ -76,21 +76,32 @@ class Collusion(NamedTuple):
         return gradient
 
 
-EVERYONE: contextvars.ContextVar[Everyone | None] = contextvars.ContextVar("everyone", default=None)
-CLOCK: contextvars.ContextVar[Clock | None] = contextvars.ContextVar("clock", default=None)
-DOWNLINK: contextvars.ContextVar[Downlink | None] = contextvars.ContextVar("downlink", default=None)
-LIMITS: contextvars.ContextVar[Limits | None] = contextvars.ContextVar("limits", default=None)
-COLLUSION: contextvars.ContextVar[Collusion | None] = contextvars.ContextVar("collusion", default=None)
+class Surroundings(NamedTuple):
+    """What the functions around a round have to tell it."""
+
+    everyone: Everyone | None = None
+    clock: Clock | None = None
+    downlink: Downlink | None = None
+    limits: Limits | None = None
+    collusion: Collusion | None = None
+
+
+_present = contextvars.ContextVar("surroundings", default=Surroundings())  # noqa: B039
+
+
+def around() -> Surroundings:
+    """Those of the round that runs now."""
+    return _present.get()
 
 
 @contextlib.contextmanager
-def under[Value](variable: contextvars.ContextVar[Value], value: Value) -> Iterator[None]:
-    """Sets one of these variables for the rounds within a block."""
-    before = variable.set(value)
+def under(**fields: Any) -> Iterator[None]:
+    """Sets some fields of `Surroundings` for the rounds within a block."""
+    before = _present.set(around()._replace(**fields))
     try:
         yield
     finally:
-        variable.reset(before)
+        _present.reset(before)
 
 
 def check_not_traced(where: str, arguments: Tree) -> None:

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
-from jfed import _marks
+from jfed import _marks, _tracing
 from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
 from jfed._training import _draws
@@ -28,22 +28,20 @@ _COHORT = "jfed_cohort"
 OUTSIDE_STEPS = "jfed_outside_steps"
 """The label of the examples as a work of DP-SGD gets them before and after its steps; no noise hides these."""
 
-_labels = jax.make_user_context(default_value=False)  # a context of JAX, which keeps these traces from all others
-
 
 def labelling() -> contextlib.AbstractContextManager:
     """Lets the functions below label values within a block; other programs stay without these operations."""
-    return _labels(True)
+    return _tracing.changed(labels_noise=True)
 
 
 def following_cohorts() -> contextlib.AbstractContextManager:
     """Like `labelling`, for a trace that shows what the user's wrappers do to a cohort."""
-    return _labels(_COHORT)
+    return _tracing.changed(labels_noise=_COHORT)
 
 
 def as_arrived(cohort: Cohort) -> Cohort:
     """Declares that a round of jfed begins with this cohort; under `following_cohorts`, it labels each field."""
-    if _labels.value != _COHORT:
+    if _tracing.now().labels_noise != _COHORT:
         return cohort
     return jax.tree.map_with_path(lambda path, x: checkpoint_name(x, f"{_COHORT} {path[0].name}"), cohort)
 
@@ -56,12 +54,12 @@ def field_of_cohort(label: str | None) -> str | None:
 
 def as_harmless(changed: Cohort, given: Cohort) -> Cohort:
     """Declares that a wrapper of jfed answers for its change of a cohort, which `following_cohorts` leaves out."""
-    return given if _labels.value == _COHORT else changed
+    return given if _tracing.now().labels_noise == _COHORT else changed
 
 
 def outside_steps(work: ClientWork, shared: Shared) -> Shared:
     """What the `start` or the `finish` of a work gets."""
-    if not (_labels.value and work.by_example):
+    if not (_tracing.now().labels_noise and work.by_example):
         return shared
     return shared._replace(examples=jax.tree.map(lambda x: checkpoint_name(x, OUTSIDE_STEPS), shared.examples))
 
@@ -76,7 +74,11 @@ def with_noise(values: Tree, *mechanism: object) -> Tree:
 
     Without a `mechanism` they count as private under any guarantee.
     """
-    return jax.tree.map(lambda x: checkpoint_name(x, label_of_noise(*mechanism)), values) if _labels.value else values
+    return (
+        jax.tree.map(lambda x: checkpoint_name(x, label_of_noise(*mechanism)), values)
+        if _tracing.now().labels_noise
+        else values
+    )
 
 
 def private_labels(program: Jaxpr, noise: str | None) -> dict[str, bool]:
@@ -118,7 +120,7 @@ def ignores_key(program: ClosedJaxpr, is_key: Sequence[bool]) -> bool:
 
 def _counted(values: Tree, key: jax.Array, label: str) -> Tree:
     """Ties one labelled number to all values. It reads the key, so that a `vmap` over keys multiplies it."""
-    if not _labels.value:
+    if not _tracing.now().labels_noise:
         return values
     flag = checkpoint_name(jax.random.bernoulli(key), label)
     return jax.tree.map(lambda x: jnp.where(flag, x, x), values)

@@ -12,9 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed import _tracing
+
 _sizes = contextvars.ContextVar[Callable[[], Any]]("sizes", default=lambda: 1)
 _relied_on = set[int]()  # the batch sizes of such losses so far
-_short = jax.make_user_context(default_value=frozenset())  # those of them that leave a rest, so that JAX traces anew
 
 
 @contextlib.contextmanager
@@ -23,7 +24,11 @@ def of(sizes: Callable[[], Any]) -> Iterator[None]:
     outer = _sizes.get()
     before = _sizes.set(lambda: outer() if isinstance(own := sizes(), jax.core.Tracer) else own)
     try:
-        with _short(frozenset(filter(_leaves_a_rest, _relied_on))) if _relied_on else contextlib.nullcontext():
+        with (
+            _tracing.changed(short_batches=frozenset(filter(_leaves_a_rest, _relied_on)))
+            if _relied_on
+            else contextlib.nullcontext()
+        ):
             yield
     finally:
         _sizes.reset(before)

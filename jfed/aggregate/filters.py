@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _axis, _machine, _origins, _validate, tree
+from jfed._user_code._values import has_value
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, alike, combine, inner_products
 from jfed.aggregate._rule import (
@@ -96,7 +97,7 @@ def dnc(byzantine: int, *, coordinates: float = 0.2, iterations: int = 5) -> opt
     2.0
     """
     _validate.whole_number("dnc", "byzantine", byzantine, _BYZANTINE)
-    _validate.has_value("dnc", "coordinates", coordinates, "Give a number, such as 0.2")
+    has_value("dnc", "coordinates", coordinates, "Give a number, such as 0.2")
     _validate.positive("dnc", "coordinates", coordinates, "the FLPoison benchmark uses 0.2")
     _validate.within(
         "dnc", "coordinates", coordinates, 0, 1, "it is the fraction of coordinates that are sampled, such as 0.2"

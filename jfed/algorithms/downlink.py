@@ -181,7 +181,7 @@ def _by_exchange(
         return sizes[kind]
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        with _exchanges.under(_exchanges.DOWNLINK, _exchanges.Downlink(init_fn, update_fn, nbytes)):
+        with _exchanges.under(downlink=_exchanges.Downlink(init_fn, update_fn, nbytes)):
             return algorithm.round(state, cohort, key)
 
     return _declaration.wrapped(algorithm, round=round_fn)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _validate, declare, local, tree
+from jfed._user_code._values import has_value
 from jfed.algorithms._work import specialised
 from jfed.compress import count_sketch, fetch_sgd, over_tree, undecoded
 from jfed.core import Algorithm, ClientWork
@@ -62,7 +63,7 @@ def fetchsgd(
       **options: of `federated`, except `uplink`, `server` and `aggregator`.
     """
     sketch = over_tree(count_sketch(rows, columns, seed=seed))
-    _validate.has_value("fetchsgd", "fraction", fraction, "Give a number, such as 0.01")
+    has_value("fetchsgd", "fraction", fraction, "Give a number, such as 0.01")
     server = fetch_sgd(sketch, learning_rate=learning_rate, fraction=fraction, momentum=momentum)
     if callable(server_decay):
         server = optax.chain(server, local.scale_by_round(server_decay))

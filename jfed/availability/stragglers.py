@@ -349,7 +349,7 @@ def _timed_by_exchange(algorithm: Algorithm, duration: Duration) -> Algorithm:
                 cohort = only(cohort, jnp.asarray(arrivals <= waiting.deadline))
             return _exchanges.Timing(cohort, arrivals, lengths[-1])
 
-        with _exchanges.under(_exchanges.CLOCK, _exchanges.Clock(exchange, wait=lengths.append)):
+        with _exchanges.under(clock=_exchanges.Clock(exchange, wait=lengths.append)):
             state, metrics = algorithm.round(state, cohort, key)
         _validate.new_metrics("timed", metrics, "seconds")
         return state, metrics | {"seconds": np.float32(sum(lengths))}

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
+from jfed._user_code._values import has_value
 from jfed.compress import _select
 from jfed.compress._encoded import Bound, Decoder, Encoded
 
@@ -39,7 +40,7 @@ def amount_of(where: str, fraction: Any, k: int | None) -> float | Count:
             f"{where}(fraction=<schedule>): a schedule changes the fraction, but the message must have a fixed size. "
             f"{_BOUND_IT}."
         )
-    _validate.has_value(where, "fraction", fraction, _BOUND_IT)
+    has_value(where, "fraction", fraction, _BOUND_IT)
     if not 0 < fraction <= 1:
         raise ValueError(
             f"{where}(fraction={fraction!r}): fraction must lie in (0, 1]. For example, use 0.01 to keep 1 % of the "

@@ -19,6 +19,7 @@ import optax
 
 from jfed import _validate, tree
 from jfed._training import _draws, _optimizer
+from jfed._user_code._values import has_value
 from jfed.compress import _groups, _select, _sharded, _slots
 from jfed.compress._encoded import Encoded, is_encoded, nodes
 from jfed.core import Tree
@@ -51,7 +52,7 @@ def bounded(
     Returns:
       The compressor.
     """
-    _validate.has_value(where, "max_fraction", max_fraction, _STATIC)
+    has_value(where, "max_fraction", max_fraction, _STATIC)
     if fraction is None or k is not None:
         raise ValueError(
             f"{where}(max_fraction={max_fraction}): max_fraction is an upper bound on the argument fraction, and works "

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _noise, _origins, _validate
+from jfed._user_code._values import has_value
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, Source, decode, operator, over_tree
 from jfed.compress.sparse import top_k
@@ -79,7 +80,7 @@ def fetch_sgd(
         "fetch_sgd", "learning_rate", learning_rate, "use 1.0 to apply the clients' mean update unscaled"
     )
     _validate.within("fetch_sgd", "momentum", momentum, 0, 1, "0.9 is usual")
-    _validate.has_value("fetch_sgd", "fraction", fraction, "Give a Python float, such as 0.01")
+    has_value("fetch_sgd", "fraction", fraction, "Give a Python float, such as 0.01")
     largest = over_tree(top_k(fraction))
     sketch = optax.with_extra_args_support(sketch)
 

@@ -17,6 +17,7 @@ from jax.flatten_util import ravel_pytree
 
 from jfed import _axis, _origins, _validate, tree
 from jfed._training import _optimizer
+from jfed._user_code._values import has_value
 from jfed.compress import _select, _sharded
 from jfed.compress.message import decode
 from jfed.compress.sparse import threshold
@@ -160,7 +161,7 @@ def nonzeros(params: Tree, *, which: Callable[[Tree], Tree] = kernels) -> optax.
     >>> print(message["w"].payload["values"], decode(message)["w"][0])
     [0.5] [0.  0.5]
     """
-    _validate.has_value(
+    has_value(
         "nonzeros", "params", params, "Call nonzeros outside of jit, vmap and grad", decides="the size of the message"
     )
     leaves, structure = jax.tree.flatten(params)

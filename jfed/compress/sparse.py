@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import _noise, _origins, _validate, shuffle
+from jfed._user_code._values import has_value
 from jfed.compress import _few, _groups, _never_empty, _scheduled, _select, _sharded, _slots
 from jfed.compress._encoded import Bound
 from jfed.compress._slots import as_bitmap as as_bitmap
@@ -208,7 +209,7 @@ def ternary(fraction: float, *, method: Method = "exact") -> optax.GradientTrans
 
     Arguments are those of `top_k`; with `"sampled"` it is no contraction.
     """
-    _validate.has_value("ternary", "fraction", fraction, "Give a Python float, such as 0.01")
+    has_value("ternary", "fraction", fraction, "Give a Python float, such as 0.01")
     return optax.chain(top_k(fraction, method=method), scaled_sign())
 
 
@@ -262,7 +263,7 @@ def _drawn(words: jax.Array, k: int, d: int) -> jax.Array:
 
 
 def _fraction(where: str, value: float, name: str = "fraction") -> None:
-    _validate.has_value(where, name, value, "Give a Python float, such as 0.01")
+    has_value(where, name, value, "Give a Python float, such as 0.01")
     if not 0 < value <= 1:
         raise ValueError(
             f"{where}({name}={value!r}): {name} must lie in (0, 1]. For example, use 0.01 to keep 1 % of the "

@@ -24,6 +24,7 @@ import numpy as np
 
 from jfed import _validate
 from jfed._training import _labels, _linked
+from jfed._user_code._values import has_value
 from jfed.core import Population, Tree
 
 MOST_ROWS = 2**31 - 1  # start and size are int32
@@ -217,7 +218,7 @@ def rows_like(where: str, tree: Tree, row: Tree, size: int | None = None) -> lis
 
 def sizes(where: str, size: Any, allow_empty: bool) -> np.ndarray:
     """Returns the numbers of rows of all clients, [N] int64; none may be negative, or 0 unless that is allowed."""
-    _validate.has_value(where, "size", size, "Give size as Python or numpy integers; only the examples may be traced")
+    has_value(where, "size", size, "Give size as Python or numpy integers; only the examples may be traced")
     size = unmasked(f"{where}(size)", as_array(f"{where}(size)", size))
     if size.ndim != 1 or not size.size or not np.issubdtype(size.dtype, np.integer):
         raise ValueError(

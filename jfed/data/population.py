@@ -17,6 +17,7 @@ import numpy as np
 
 from jfed import _validate, messages
 from jfed._training import _labels
+from jfed._user_code._values import has_value
 from jfed.core import Population, Tree
 from jfed.data import _checks, _named_columns
 from jfed.data.partition import natural
@@ -89,9 +90,7 @@ def by_owner(
     """
     leaves = _checks.stored("by_owner", examples)
     rows = _checks.rows_of("by_owner", leaves)
-    _validate.has_value(
-        "by_owner", "owner", owner, "Give owner as Python or numpy integers; only the examples may be traced"
-    )
+    has_value("by_owner", "owner", owner, "Give owner as Python or numpy integers; only the examples may be traced")
     owner = _checks.as_array("by_owner(owner)", owner)
     if owner.shape != (rows,) or not np.issubdtype(owner.dtype, np.integer):
         raise ValueError(
@@ -143,7 +142,7 @@ def split(population: Population, fraction: float, *, key: jax.Array) -> tuple[P
     >>> print(train.size, test.size)
     [8 1] [2 0]
     """
-    _validate.has_value("split", "fraction", fraction, "Give a Python float, and call split once for each fraction")
+    has_value("split", "fraction", fraction, "Give a Python float, and call split once for each fraction")
     if not 0 < fraction < 1:
         raise ValueError(
             f"split(fraction={fraction}): fraction must lie in (0, 1). It is the fraction of each client's rows to "

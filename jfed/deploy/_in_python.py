@@ -91,7 +91,7 @@ class Exchanges:
             return tree.zeros(jax.eval_shape(functools.partial(vectorised(), work), shared, clients))
 
         try:
-            with _exchanges.under(_exchanges.LIMITS, self._terms.limits()):
+            with _exchanges.under(limits=self._terms.limits()):
                 program = self._remote.traced(exchange, self._params, memory, examples, look)
         except ValueError as error:
             raise ValueError(f"{who}: {str(error).rstrip('.')}.") from error

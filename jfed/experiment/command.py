@@ -119,7 +119,7 @@ def compare(arguments: Sequence[str]) -> None:
     def main() -> None:
         is_job = bool(given.keys() & {"job", "seed"})
         with _joining.joined(given.pop("join_cluster", False), "the command has --job or --seed" if is_job else None):
-            with _stopwatch.running():
+            with _stopwatch.running(in_command=True):
                 _compare(given)
 
     script.as_script(main)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jfed import _hardware, _interrupts, _machine, _stopwatch, _validate, messages, report
+from jfed import _interrupts, _machine, _stopwatch, _tracing, _validate, messages, report
 from jfed._distributed import _processes
 from jfed._programs import _executables
 from jfed._storage import _files
@@ -233,7 +233,7 @@ def compare(
             workloads = _planning.workloads_of(
                 design, options, resumed, validates=validates, is_dry=is_dry, sites=sites
             )
-            absent = _hardware.absent(_dry_run.accelerator_of(options.get("dry_run")))
+            absent = _tracing.changed(absent=_dry_run.accelerator_of(options.get("dry_run")))
             with workloads.context(), _stopwatch.running(), _executables.reused(), _machine.old_garbage_kept():
                 with _choices.using(target.choices()), absent:
                     return _compared(design, options, workloads, target, doubts)

@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _origins, _validate, tree
-from jfed._programs._probe import probing
+from jfed import _origins, _tracing, _validate, tree
 from jfed._training._linked import InGraph
 from jfed.core import Tree
 from jfed.graphs import _batching
@@ -115,7 +114,7 @@ def _of_examples(function: Callable, parts: Parts, params: Tree, x: InGraph, key
     is_at_a_client = key is not None and not x.is_pooled
     by_parts = is_at_a_client and not tree.has_running(params)  # batch normalisation needs all nodes at once
     # Dropout follows a node's place in the block, which a probe would take for an influence of other examples.
-    return _batching.on_block(of_block, x, params, None if probing.value else key, by_parts=by_parts)
+    return _batching.on_block(of_block, x, params, None if _tracing.now().is_probe else key, by_parts=by_parts)
 
 
 def _checked(block: Block, rows: jax.Array) -> jax.Array:

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
+from jfed import _tracing
 from jfed._distributed import _explicit
 from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed.core import Tree
@@ -32,7 +33,7 @@ class _Layer(NamedTuple):
 def unapplied(predict: Callable[[], tuple[Any, Tree]], params: Tree, y: Any) -> tuple[Any, Tree]:
     """Returns `predict()`, a pair whose first part are logits; these are `Logits` if they would take much memory."""
     longest = max((size for x in jax.tree.leaves(params) for size in jnp.shape(x)), default=0)
-    if jnp.ndim(y) != 2 or not _vocabulary.is_large(jnp.size(y), longest) or _vocabulary.is_split.value:
+    if jnp.ndim(y) != 2 or not _vocabulary.is_large(jnp.size(y), longest) or _tracing.now().splits_vocabulary:
         return predict()
     if jax.sharding.get_abstract_mesh().explicit_axes or _explicit.mesh_of((params, y)) is not None:
         return predict()  # whose types the user has chosen

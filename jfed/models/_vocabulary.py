@@ -15,18 +15,16 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
+from jfed import _tracing
 from jfed.core import Tree
 from jfed.models._rewrites._autocast import autocast
 from jfed.models.published._attention import capped
-from jfed.models.published.forward import keeps_activations, token_logits
+from jfed.models.published.forward import token_logits
 from jfed.tree import wide, wide_dtype
 
 _CHUNK = 2048  # tokens
 _MANY = 2**24  # logits
 _PARTS = 32  # of a vocabulary whose layer is trained, at least
-
-is_split = jax.make_user_context(default_value=False)
-"""Whether devices will split the vocabulary of the loss that is traced now. Each then computes its logits at once."""
 
 
 @jax.tree_util.register_static
@@ -48,7 +46,7 @@ class Logits(NamedTuple):
 
 def is_large(positions: int, size: int) -> bool:
     """Whether the logits of a trained layer are worth computing twice, so that a gradient need not keep them."""
-    return size >= 4 * _CHUNK and positions * size >= _MANY and not keeps_activations.value
+    return size >= 4 * _CHUNK and positions * size >= _MANY and not _tracing.now().keeps_activations
 
 
 def scores(h: jax.Array, out: Tree, y: jax.Array) -> tuple[jax.Array, jax.Array]:

@@ -37,6 +37,7 @@ from jfed.models.inner_layers import Layers, layers_of
 _OF_COMPUTATION = ("scales_bytes", "with_features", "methods")  # which a wrapper of `apply` may make untrue
 
 
+@jax.tree_util.register_pytree_node_class
 @dataclasses.dataclass(frozen=True)
 class Model(Record):
     """A model as two pure functions; B examples in a batch.

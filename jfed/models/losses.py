@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins
+from jfed import _marks, _origins, _tracing
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed._validate import parts, takes
@@ -267,7 +267,7 @@ def _score(where: str, logits: jax.Array | Logits, y: jax.Array) -> tuple[jax.Ar
             f"prediction; {cure}."
         )
     y, left_out, wrong = _labels.read(where, y, logits.shape[-1])
-    if isinstance(logits, Logits) and _vocabulary.is_split.value:
+    if isinstance(logits, Logits) and _tracing.now().splits_vocabulary:
         logits = _vocabulary.all_logits(*logits)
     nll, best = _vocabulary.scores(*logits, y) if isinstance(logits, Logits) else _scores(wide(logits), y)
     hit = (best == y).astype(jnp.float32)

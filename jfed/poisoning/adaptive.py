@@ -5,14 +5,13 @@ Notation: C clients in a cohort.
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import _tracing, _validate, tree
 from jfed._cpu import _cores
 from jfed._gpu import compiler
 from jfed._training import _declaration, _exchanges, _influence, _keys
@@ -120,7 +119,7 @@ def following(work: ClientWork, is_malicious: Callable[..., jax.Array], attack: 
         def function(shared: Shared, *arguments: Any) -> Any:
             # A round in Python keeps its programs, so it gives them the state as an argument.
             is_given = isinstance(shared.tampering, _exchanges.Collusion)
-            collusion: Any = shared.tampering if is_given else _exchanges.COLLUSION.get()
+            collusion: Any = shared.tampering if is_given else _exchanges.around().collusion
             if collusion is None:
                 return getattr(work, name)(shared, *arguments)
             attacked = wrapper.malicious(work, is_malicious, _attack_of(attack, collusion.state))
@@ -167,16 +166,16 @@ def learning(
 
         return jax.lax.fori_loop(0, jnp.sum(attacks), turn, state)
 
-    in_python, learn, trace_context = _declaration.of(algorithm).in_python, compiler.jit(learnt), _trace_context()
+    in_python, learn = _declaration.of(algorithm).in_python, compiler.jit(learnt)
 
     def init_fn(params: Tree) -> AttackedState:
         first = jax.tree.map(jnp.array, attack.init(tree.trained(params)))
         first = _like(first, first)  # without weak types, which would change after the first round
-        with _exchanges.under(_exchanges.COLLUSION, _exchanges.Collusion(first)):
+        with _exchanges.under(collusion=_exchanges.Collusion(first)):
             return AttackedState(algorithm.init(params), first, jnp.zeros((), jnp.int32))
 
     def round_fn(state: AttackedState, cohort: Cohort, key: jax.Array) -> tuple[AttackedState, dict]:
-        if _exchanges.COLLUSION.get() is not None:
+        if _exchanges.around().collusion is not None:
             raise ValueError(
                 "under_attack(method): the method is already under an adaptive attack, and two cannot be nested. Call "
                 "under_attack once, and join both attacks in one AdaptiveAttack."
@@ -186,8 +185,8 @@ def learning(
         # Attackers read only the global model and their own examples, so honest clients keep their guarantee of DP.
         after = _influence.with_noise(learn(state.attack, shared, clients))
         # A compiled round closes over the state, so no `jit` within it may take an earlier trace.
-        anew = contextlib.nullcontext() if in_python else trace_context(object())
-        with anew, _exchanges.under(_exchanges.COLLUSION, _exchanges.Collusion(after)):
+        anew = contextlib.nullcontext() if in_python else _tracing.changed(anew=object())
+        with anew, _exchanges.under(collusion=_exchanges.Collusion(after)):
             method, metrics = algorithm.round(state.method, cohort, key)
         return AttackedState(method, after, state.round + 1), metrics
 
@@ -205,7 +204,7 @@ def with_present_success(metrics: Callable, attack: AdaptiveAttack) -> Callable:
     """As `with_success`, for the state that `evaluated` has set; the same metrics if the attack has no goal."""
 
     def both(params: Tree, batch: Tree, **given: jax.Array) -> dict[str, tuple[jax.Array, jax.Array]]:
-        collusion = _exchanges.COLLUSION.get()
+        collusion = _exchanges.around().collusion
         present = Attack() if collusion is None else _attack_of(attack, collusion.state)
         return (metrics if present.goal is None else with_success(metrics, present))(params, batch, **given)
 
@@ -226,14 +225,8 @@ def evaluated(evaluate: Callable, state: Tree, *arguments: Any) -> Any:
       Its results, for the attack as it is in that state.
     """
     [attacked] = nodes(state, AttackedState)
-    with _exchanges.under(_exchanges.COLLUSION, _exchanges.Collusion(attacked.attack)):
+    with _exchanges.under(collusion=_exchanges.Collusion(attacked.attack)):
         return evaluate(state, *arguments)
-
-
-@functools.cache
-def _trace_context() -> Any:
-    """A context whose value is part of the key of JAX's caches; only programs with an adaptive attack get one."""
-    return jax.make_user_context()
 
 
 def _attack_of(attack: AdaptiveAttack, state: Tree) -> Attack:

@@ -8,6 +8,7 @@ Calibration, and the column and caption of a comparison, share dp-accounting's a
 from typing import Any, Literal, NamedTuple
 
 from jfed import _validate
+from jfed._user_code._values import has_value
 
 _LOCAL_NORM = 0.3
 _DELTA = 1e-5
@@ -153,9 +154,7 @@ def _checked(budget: Budget) -> Budget:
             )
     for name in ("epsilon", "delta"):
         cure = "Pass a Python float, or use privacy.gaussian, whose `noise` may be traced"
-        _validate.has_value(
-            where, name, getattr(budget, name), cure, decides="the noise, which is calibrated before compilation"
-        )
+        has_value(where, name, getattr(budget, name), cure, decides="the noise, which is calibrated before compilation")
     _validate.positive(where, "epsilon", budget.epsilon, "1 to 10 is usual")
     if budget.delta is not None:
         _validate.within(

@@ -24,6 +24,7 @@ from jfed import _marks, _origins, _validate, tree
 from jfed._training import _keys
 from jfed._training._influence import with_noise
 from jfed._training._summands import OnGrid, Protection, Static, in_shapes, signed
+from jfed._user_code._values import has_value
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy import _rotation, _unrounded
 from jfed.privacy.users import clip_client, divisor
@@ -71,7 +72,7 @@ def discrete_gaussian(*, clip: float, noise: float, fewest: int, clients: float,
         the model is so large that rounding would cost more noise.
     """
     _validate.positive("discrete_gaussian", "clip", clip, "0.1 to 1 is usual")
-    _validate.has_value(
+    has_value(
         "discrete_gaussian",
         "noise",
         noise,

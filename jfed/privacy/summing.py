@@ -18,6 +18,7 @@ from jfed import _marks, _origins, _tangents, _validate, tree
 from jfed._jax import callbacks
 from jfed._training import _secrets
 from jfed._training._summands import Protection, protection_of
+from jfed._user_code._values import has_value
 from jfed.core import Cohort, Precise, Shared, Summation, Tree
 from jfed.privacy import _unrounded, chacha20
 from jfed.privacy.secagg import protocol, together
@@ -224,9 +225,7 @@ def masks(*, corrupt: float = 0.05, dropout: float = 0.05) -> Summation:
         sweep whose settings share a round's clients.
     """
     for name, rate in (("corrupt", corrupt), ("dropout", dropout)):
-        _validate.has_value(
-            "masks", name, rate, "Pass a Python float", decides="the number of neighbours, before compilation"
-        )
+        has_value("masks", name, rate, "Pass a Python float", decides="the number of neighbours, before compilation")
     _validate.within("masks", "corrupt", corrupt, 0.0, 1.0, "0.05 is usual")
     _validate.within("masks", "dropout", dropout, 0.0, 1.0, "0.05 is usual")
 

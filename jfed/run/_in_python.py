@@ -24,11 +24,8 @@ def sampled_round(
         )
     else:
         everyone = None
-    before = _exchanges.EVERYONE.set(everyone)
-    try:
+    with _exchanges.under(everyone=everyone):
         state, metrics = algorithm.round(state, cohort, round_key)
-    finally:
-        _exchanges.EVERYONE.reset(before)
     return mesh.onto(state, mesh.of(key)), metrics
 
 

@@ -17,12 +17,10 @@ import jax
 import numpy as np
 from jax.extend.core import get_opaque_trace_state
 
-from jfed import messages
+from jfed import _tracing, messages
 from jfed._user_code import _variables
 
 _READERS = "__bool__", "__float__", "__int__", "__format__", "__array__", "item", "tolist"
-
-_is_quiet = jax.make_user_context(default_value=False)  # so that no later run gets a trace of this block
 
 
 @contextlib.contextmanager
@@ -36,7 +34,7 @@ def traces(*, always: bool = False) -> Iterator[None]:
     def is_quiet() -> bool:
         return always or get_opaque_trace_state() != outside
 
-    with contextlib.ExitStack() as patches, _is_quiet(True):
+    with contextlib.ExitStack() as patches, _tracing.changed(is_quiet=True):
         for owner, name in ((builtins, "print"), (sys, "breakpointhook"), (pdb, "set_trace")):
             patches.enter_context(mock.patch.object(owner, name, _Unless(is_quiet, getattr(owner, name))))
         for name in _READERS:

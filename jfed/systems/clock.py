@@ -298,7 +298,7 @@ def _by_exchange(algorithm: Algorithm, clocked_as: Callable[[Algorithm], Algorit
             replying = after.method.cohort._replace(examples=cohort.examples)
             return _exchanges.Timing(replying, np.asarray(metrics["arrivals"], float), float(metrics["seconds"]))
 
-        with _exchanges.under(_exchanges.CLOCK, _exchanges.Clock(timed, wait=waits.append)):
+        with _exchanges.under(clock=_exchanges.Clock(timed, wait=waits.append)):
             after, metrics = algorithm.round(state.method, cohort, key)
         _validate.new_metrics("clocked", metrics, "seconds", "late", "interrupted", "partial", "joules")
         metrics |= {name: np.sum([one[name] for one in each]) for name in ("seconds", "late", "interrupted", "partial")}

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _hardware, _sizes, algorithms, data, local, models, sampling
+from jfed import _hardware, _sizes, _tracing, algorithms, data, local, models, sampling
 from jfed._gpu import convolutions, rewriting
 from jfed.clients._modelled_time import Cost, Round, Schedule
 
@@ -63,7 +63,7 @@ ROUNDS = {  # model, shape, classes, clients, mean size, sigma, batch; milliseco
 
 @pytest.fixture(autouse=True)
 def h200():
-    with _hardware.absent(_hardware.KNOWN["h200"]):
+    with _tracing.changed(absent=_hardware.KNOWN["h200"]):
         yield
 
 

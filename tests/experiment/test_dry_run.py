@@ -16,7 +16,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _hardware, _machine, _unread, models, run, tree
+from jfed import _hardware, _machine, _tracing, _unread, models, run, tree
 from jfed.experiment import _strategies, command
 from jfed.experiment._workloads.distributed import costs
 from jfed.experiment._workloads.text.workload import _OnDevices
@@ -130,9 +130,9 @@ def test_what_it_cannot_count_is_refused(method, value, words):
 
 def test_programs_are_traced_for_the_named_accelerator_only_during_a_dry_run():
     traced = jax.jit(lambda: _machine.on_accelerator() + 2 * _machine.host_runs_loops())
-    with _hardware.absent(A100):
+    with _tracing.changed(absent=A100):
         assert traced() == 3 and _machine.device_memory() == A100.memory
-    with _hardware.absent(_hardware.KNOWN["v5e"]):
+    with _tracing.changed(absent=_hardware.KNOWN["v5e"]):
         assert traced() == 1
     assert traced() == 0
 
@@ -145,7 +145,7 @@ def job():
 
 @functools.cache
 def forecast_of(choice, accelerator=A100):
-    with _hardware.absent(accelerator):
+    with _tracing.changed(absent=accelerator):
         return Forecast(_strategies.mesh(*job(), **choice.options()), job()[2], BATCH)
 
 
@@ -160,7 +160,7 @@ def test_the_predicted_time_is_that_of_the_products_and_of_the_messages():
 def test_a_product_takes_the_rate_of_its_dtype_and_a_t4_is_fast_only_in_float16():
     def seconds(precision, name):
         model = models.mixed_precision(job()[2], precision)
-        with _hardware.absent(_hardware.KNOWN["t4"]):
+        with _tracing.changed(absent=_hardware.KNOWN["t4"]):
             method = _strategies.mesh(models.cross_entropy(model), optax.sgd(0.1), model, 1, BATCH, data=1)
             return Forecast(method, model, BATCH).time(_hardware.KNOWN[name]).computing
 
@@ -182,7 +182,7 @@ def test_the_choice_is_as_fast_as_the_best_of_all_plans_that_fit(link):
     needs = {choice: forecast_of(choice).step.at_most for choice in every}
     for memory in np.quantile(list(needs.values()), [0.1, 0.4, 0.7, 1]):
         small = A100._replace(memory=memory, link=link, rates=A100.rates._replace(float32=1e10))
-        with _hardware.absent(small):
+        with _tracing.changed(absent=small):
             chosen = _strategies.chosen(*job())
         forecasts = {choice: forecast_of(choice, small) for choice in (*every, chosen)}
         best = min(one.time(small).total for one in forecasts.values() if one.step.at_most <= memory)

@@ -14,7 +14,7 @@ from helpers import fused_kernels, own_models, tiny_models
 from helpers.cases import cases
 from helpers.mesh_axes import assert_close
 
-from jfed import _hardware, analysis, mesh, messages, models, parallel
+from jfed import _hardware, _tracing, analysis, mesh, messages, models, parallel
 from jfed._jax import bodies, programs
 from jfed.models import layers
 from jfed.models._attention import blocks, of_jax
@@ -170,7 +170,7 @@ def test_a_ring_is_noted_and_its_alternative_takes_the_kernel(attention, is_fuse
 def test_a_dry_run_takes_blocks_without_a_probe_or_a_note(with_kernel, small_blocks, capsys):
     with_kernel(forward=absent)  # which a probe would note
     ring = jax.vmap(lambda q: ring_attention(q, q, q, "sequence"), axis_name="sequence")
-    with _hardware.absent(_hardware.KNOWN["a100"]):
+    with _tracing.changed(absent=_hardware.KNOWN["a100"]):
         assert all("scan" in primitives(causal, *operands) for operands in (HALVES, EVEN))
         primitives(ring, HALVES[0][:, None])
     assert not capsys.readouterr().err

@@ -9,7 +9,7 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _hardware, models, tree
+from jfed import _hardware, _tracing, models, tree
 from jfed.models.published import forward
 
 KEY, GPU = jax.random.key(0), _hardware.KNOWN["h200"]
@@ -45,7 +45,7 @@ def gradient_of(name, part, **options):
 def dtypes_of_products(function, params, frozen):
     """The dtypes of the operands of a GPU's products that read an array with the sizes of a frozen bfloat16 matrix."""
     matrices = {tuple(sorted(x.shape)) for x in jax.tree.leaves(frozen) if x.ndim > 1 and x.dtype == jnp.bfloat16}
-    with _hardware.absent(GPU):
+    with _tracing.changed(absent=GPU):
         text = jax.jit(function).trace(params).lower(lowering_platforms=("cuda",)).as_text()
     products = re.findall(r"stablehlo\.(?:dot_general|convolution).*: \(tensor<(\w+)>, tensor<(\w+)>\)", text)
     dtypes = set()
@@ -82,7 +82,7 @@ def test_so_does_one_that_is_quantised_or_recomputes(options):
 
 def test_the_gradient_is_that_of_a_cpu():
     gradient, params, _ = gradient_of("qwen2", "lora")
-    with _hardware.absent(GPU):
+    with _tracing.changed(absent=GPU):
         found = jax.jit(gradient)(params)
     found, wanted = (np.concatenate(jax.tree.leaves(x), None) for x in (found, jax.jit(gradient)(params)))
     assert np.linalg.norm(found - wanted) < 0.02 * np.linalg.norm(wanted)
@@ -93,6 +93,6 @@ def test_a_lora_update_below_the_rounding_of_a_layer_still_moves_its_mean():
     x = jax.random.normal(KEY, (4096, 8), jnp.bfloat16).at[:, 0].set(1)
     kernel = jax.random.uniform(KEY, (8, 2), jnp.bfloat16, 0, 0.1).at[0].set(3)
     factors = forward.Factors(jnp.eye(8, 2), jnp.eye(2) / 512, None, scale=1.0, dropout=0.0)
-    with _hardware.absent(GPU):
+    with _tracing.changed(absent=GPU):
         old, new = (jax.jit(forward.dense)({"kernel": kernel} | more, x) for more in ({}, {"factors": (factors,)}))
     assert np.mean(np.float32(new - old)[:, 0]) == pytest.approx(1 / 512, rel=0.2)

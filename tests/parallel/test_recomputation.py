@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _hardware, mesh, models, parallel, tree
+from jfed import _hardware, _tracing, mesh, models, parallel, tree
 from jfed._programs._inventory import multiplications_within
 from jfed.experiment import _strategies
 from jfed.models import _vocabulary
@@ -29,7 +29,7 @@ def large_batches(monkeypatch):
 
 
 def device_of(memory):
-    return _hardware.absent(memory and _hardware.KNOWN["h200"]._replace(memory=memory))
+    return _tracing.changed(absent=memory and _hardware.KNOWN["h200"]._replace(memory=memory))
 
 
 def made(model, batch, sizes=(("data", 1),), **options):

@@ -671,7 +671,7 @@ FAULTS = [
     Fault(
         "devices: JAX's attention changes outside models",
         "jfed/models/_attention/of_jax.py",
-        "not _is_in_model.value or ",
+        "not _tracing.now().is_in_model or ",
         "",
         "tests/models/test_attention.py -k options_of_jax",
     ),
@@ -762,7 +762,7 @@ FAULTS = [
     Fault(
         "devices: a dry run probes the kernel",
         "jfed/models/_attention/blocks.py",
-        " and _hardware.absent.value is None",
+        " and _tracing.now().absent is None",
         "",
         "tests/models/test_attention.py -k dry_run",
     ),

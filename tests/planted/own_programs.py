@@ -15,7 +15,7 @@ FAULTS = [
     Fault(
         "own maps: a gradient inside the map is transposed as one around it",
         "jfed/parallel/layers/_transposes.py",
-        "is_around = not _transposed_axes.value.isdisjoint(_axis.names_of(call.axis_name))",
+        "is_around = not _tracing.now().transposed_axes.isdisjoint(_axis.names_of(call.axis_name))",
         "is_around = True",
         f"{_MAPS} -k differentiated_around",
     ),

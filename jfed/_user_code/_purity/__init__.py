@@ -11,22 +11,20 @@ read, also those that a run does not take.
 """
 
 import contextlib
-import contextvars
 import functools
-import sys
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
 
 from jfed import _marks, _validate, messages
 from jfed._jax import compatibility
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot
 from jfed._user_code._purity._snapshot import Snapshot
+from jfed._user_code._values import NeedsValue
 
 _NEEDS_VALUE = (  # each before its bases
     jax.errors.TracerBoolConversionError,
@@ -39,25 +37,9 @@ _IN_PYTHON = (
     "Only the client function of algorithms.eager and the round function of algorithms.in_python run as plain Python"
 )
 
-Calls = set[tuple]
-"""The file, the last line and the last column of some calls."""
-
-_unseeded: contextvars.ContextVar[Calls] = contextvars.ContextVar("unseeded")
-_entropy: Any = getattr(np.random.bit_generator, "randbits", None)
-
 
 class Impure(messages.ResultInDoubt, _validate.RefusedCode):
     """A function is not pure. Like a doubt it may be raised only once, since JAX keeps the traces within it."""
-
-
-class NeedsValue(jax.errors.JAXTypeError, _validate.RefusedCode):
-    """A function needs the value of a traced array. As a `ValueError`, a command shows it in one line."""
-
-    def __init__(self, message: str):
-        TypeError.__init__(self, message)  # JAX's own would add a line with a link
-
-    def __reduce__(self) -> tuple:
-        return NeedsValue, self.args  # a class of `_needs_value_as` has no name to be found by
 
 
 @functools.cache
@@ -91,17 +73,16 @@ def tracing(*parts: Any) -> Iterator[None]:
         yield
         return
     before = Snapshot([*(entry for entry, _ in entries), *_snapshot.global_generators().values()])
-    with _unseeded_calls() as unseeded:
-        try:
-            yield
-        except jax.errors.UnexpectedTracerError:
-            _refuse_impure(entries, before, unseeded)
+    try:
+        yield
+    except jax.errors.UnexpectedTracerError:
+        _refuse_impure(entries, before)
+        raise
+    except (TypeError, ValueError, IndexError, RuntimeError) as error:
+        if (refusal := _explained(error, entries)) is None:
             raise
-        except (TypeError, ValueError, IndexError, RuntimeError) as error:
-            if (refusal := _explained(error, entries)) is None:
-                raise
-            raise refusal from error
-    _refuse_impure(entries, before, unseeded)
+        raise refusal from error
+    _refuse_impure(entries, before)
 
 
 @contextlib.contextmanager
@@ -114,7 +95,7 @@ def round_in_python(where: str, round: Callable, state: Any, argument: str = "ro
         return
     kept = {*Snapshot([state]).holders, *map(id, _snapshot.global_generators().values())}
     changes = {place: x for place, x in changes.items() if place[0] not in kept}
-    if (read := _first_read(entries, changes, set(), is_traced=False)) is not None:
+    if (read := _first_read(entries, changes, may_draw=False, is_traced=False)) is not None:
         fix = "Draw from `server.rng`" if read.is_draw and argument == "round" else "Keep it in `state`"
         raise Impure(
             f"{where}({argument}): it changes and reads `{read.text}` at {Path(read.file).name}:{read.line}. jfed "
@@ -122,13 +103,15 @@ def round_in_python(where: str, round: Callable, state: Any, argument: str = "ro
         )
 
 
-def _first_read(entries: list[tuple[Any, str]], changes: dict, unseeded: Calls, *, is_traced: bool) -> Any:
-    if not changes and not unseeded:
+def _first_read(entries: list[tuple[Any, str]], changes: dict, *, may_draw: bool, is_traced: bool) -> Any:
+    if not changes and not may_draw:
         return None
     from jfed._user_code._purity import _flow, _ledger  # imported here, since few programs get so far
 
     with contextlib.suppress(Exception):  # code that cannot be followed is allowed
-        flow, again = (_flow.Flow(_ledger.Ledger(changes, is_traced=is_traced), unseeded) for _ in range(2))
+        flow, again = (
+            _flow.Flow(_ledger.Ledger(changes, is_traced=is_traced), sees_unseeded=may_draw) for _ in range(2)
+        )
         if (read := flow.first(x for x, _ in entries)) is None or read.is_draw:
             return read
         # A function that another one calls may read what that has stored for it.
@@ -136,8 +119,8 @@ def _first_read(entries: list[tuple[Any, str]], changes: dict, unseeded: Calls, 
     return None
 
 
-def _refuse_impure(entries: list[tuple[Any, str]], before: Snapshot, unseeded: Calls) -> None:
-    read = _first_read(entries, before.changes(), unseeded, is_traced=True)
+def _refuse_impure(entries: list[tuple[Any, str]], before: Snapshot) -> None:
+    read = _first_read(entries, before.changes(), may_draw=before.names_any(_snapshot.MAKERS), is_traced=True)
     if read is None:
         return
     argument = _argument_at(entries, read.file, read.line)
@@ -190,26 +173,3 @@ def _named(function: str, argument: str) -> str:
     if function == argument or (argument and function.startswith("<")):
         return f"`{argument}`"
     return f"`{function}` (in `{argument}`)" if argument else f"`{function}`"
-
-
-@contextlib.contextmanager
-def _unseeded_calls() -> Iterator[Calls]:
-    """Yields the calls of this thread that make a generator of numpy without a seed, which leaves no other sign."""
-    calls: Calls = set()
-    token, is_first = _unseeded.set(calls), vars(np.random.bit_generator).get("randbits") is _entropy
-    if is_first:
-        vars(np.random.bit_generator)["randbits"] = _noted_entropy
-    try:
-        yield calls
-    finally:
-        _unseeded.reset(token)
-        if is_first:
-            vars(np.random.bit_generator)["randbits"] = _entropy
-
-
-def _noted_entropy(bits: int) -> int:
-    caller = sys._getframe(1)
-    if _variables.is_users_file(caller.f_code.co_filename):
-        _, line, _, column = list(caller.f_code.co_positions())[caller.f_lasti // 2]
-        _unseeded.get(set()).add((caller.f_code.co_filename, line, column))
-    return _entropy(bits)

@@ -42,15 +42,15 @@ class Flow:
     """The search through all functions.
 
     Attributes:
-      unseeded: the file, last line and last column of each call that has made a generator without a seed.
+      sees_unseeded: whether a generator that is made without a seed counts as a draw.
       trained: a read of each module and optimizer of PyTorch that has changed.
       called: the functions that others have called.
       reloaded: the ids of those that a function loads; None stands for one that is not known.
       initialises: whether the search is within the `init` of a module, where initialisers reach the result.
     """
 
-    def __init__(self, ledger: Ledger, unseeded: set[tuple]):
-        self.ledger, self.unseeded = ledger, unseeded
+    def __init__(self, ledger: Ledger, *, sees_unseeded: bool):
+        self.ledger, self.sees_unseeded = ledger, sees_unseeded
         self.trained: dict[int, Read] = {}
         self.reloaded: set[int | None] = set()
         self.open: list[ast.AST] = []
@@ -365,7 +365,9 @@ class _Frame:
             if is_method and name in _initialisers.LOOKUPS:
                 nodes, keywords = nodes[: 2 if name == "variable" else 1], []
         given = [*map(self._used, nodes, args), *(self._used(x.value, named[x.arg or ""]) for x in keywords)]
-        result = _joined(self._used(node.func, callee), *given, self._hidden_draw(node, name, callee.known))
+        result = _joined(
+            self._used(node.func, callee), *given, self._hidden_draw(node, callee.known, [*args, *named.values()])
+        )
         if is_method and name in _GROWS | _UPDATES | {"update", "setdefault"}:
             self._set_local(node.func, result)
         if name == "shuffle" and nodes:
@@ -395,11 +397,10 @@ class _Frame:
             return Value()
         return None
 
-    def _hidden_draw(self, node: ast.Call, name: str, callee: Any) -> Value:
+    def _hidden_draw(self, node: ast.Call, callee: Any, given: list[Value]) -> Value:
         """The draw of a library's function from a generator that the call does not name."""
-        is_seeded = name == "RandomState" and (node.args or node.keywords)  # which takes entropy, and discards it
-        is_new = name in ("default_rng", "RandomState", "SeedSequence", "PCG64") and not is_seeded
-        if is_new and (self.function.__code__.co_filename, node.end_lineno, node.end_col_offset) in self.flow.unseeded:
+        name = _source.last_name(node.func)
+        if self.flow.sees_unseeded and name in _snapshot.MAKERS and all(x.known is None for x in given):
             is_cached = self._tests_of_state()
             return Value(frozenset(() if is_cached else [self._read(node.func, (0, WHOLE), is_draw=True)]))
         package = "numpy" if name == "rvs" else "torch" if name in _DRAWS_OF_TORCH else None

@@ -30,6 +30,9 @@ MISSING: Any = object()
 Place = tuple[int, Hashable]
 """A variable: the id of the cell, container or object that holds it, and its key there."""
 
+MAKERS = frozenset({"default_rng", "RandomState", "SeedSequence", "PCG64", "Random"})
+"""What makes a generator; one without a seed changes no variable."""
+
 CONTAINERS = dict | list | set | collections.deque
 _PLAIN = str | bytes | int | float | np.generic | None
 _MOST = 2**12  # objects, and entries of a container or of an array, that are looked at
@@ -174,6 +177,10 @@ class Snapshot:
                 self._before[id(value)] = slots = _slots(value)
                 entries_so_far += len(slots)
                 waiting += self._parts(value, slots)
+
+    def names_any(self, words: frozenset[str]) -> bool:
+        """Whether one of the user's functions has one of these words."""
+        return any(words.intersection(_variables.words_in(x.__code__)) for x in self.holders.values() if is_users(x))
 
     def changes(self) -> dict[Place, tuple[Any, Any]]:
         """The former and the present value of each variable that has changed since."""

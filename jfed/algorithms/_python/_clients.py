@@ -79,7 +79,7 @@ class Clients:
         self._drawn = {slot.id: slot for slot in drawn}
         self.sampled = [slot.id for slot in drawn if slot.id not in self.time.busy]
         self._allowance = Allowance(method.where, method.exchanges, self._drawn)
-        downlink = _exchanges.DOWNLINK.get()
+        downlink = _exchanges.around().downlink
         self._streams = None if downlink is None else Streams(downlink, self.stored, key, self._round)
         self.slots = len(cohort.ids)
         self.reported: set[int] = set()
@@ -103,7 +103,7 @@ class Clients:
             )
         if i in self._drawn:
             return self._drawn[i]
-        everyone = _exchanges.EVERYONE.get()
+        everyone = _exchanges.around().everyone
         if everyone is None:
             raise ValueError(
                 f"{self._method.where}: {call} asks for client {i}, but in this run only the clients in server.sampled "
@@ -240,12 +240,12 @@ class Clients:
     def _shared(self, number: int) -> Shared:
         """A client's first training in a round draws as in any method, and each other exchange draws anew."""
         key = jax.random.fold_in(jax.random.fold_in(self._key, _keys.EXCHANGES), number) if number else self._key
-        collusion: Any = _exchanges.COLLUSION.get()
+        collusion: Any = _exchanges.around().collusion
         return Shared(None, self._cohort.examples, key, self._round, tampering=collusion)
 
     def _on_time(self, asked: list[Asked], task: Task, waiting: _exchanges.Waiting) -> list[Asked]:
         """Shows the exchange to the clock around the round. To that, a question is one pass over the examples."""
-        clock = _exchanges.CLOCK.get()
+        clock = _exchanges.around().clock
         if clock is None or not asked:
             return asked
         slots = [one.slot for one in asked]

@@ -94,7 +94,7 @@ class Program:
         self.has_noise = bool(task.at_client.work.by_example or _optimizer.nodes(first, OwnNoise))
         self.size = tree.nbytes((message, self.first_uplink, memory))
         self.nbytes = tree.nbytes(self._travelling(side, shared, client))
-        limits = _exchanges.LIMITS.get()
+        limits = _exchanges.around().limits
         self.reveals_examples = limits is not None and self._reveals_examples(shared, client, limits.noise)
         if not task.compressed and options.get("uplink") is not None and limits is None:
             state = jax.eval_shape(options["uplink"].init, jnp.zeros(2))

@@ -20,7 +20,7 @@ class Allowance:
 
     def __init__(self, where: str, declared: int | None, sampled: Collection[int]):
         """`declared` is the argument `exchanges` of `in_python`."""
-        limits = _exchanges.LIMITS.get()
+        limits = _exchanges.around().limits
         self._where, self._sampled, self.is_private = where, set(sampled), limits is not None
         self._most = math.inf if declared is None else declared
         self._most = self._most if limits is None else min(self._most, limits.exchanges)

@@ -18,7 +18,7 @@ class Time:
 
     def __init__(self, where: str, stored: dict[str, dict]):
         """`stored` outlasts the round, and gets the time and the late replies; a run without a clock stores none."""
-        self._where, self._clock = where, _exchanges.CLOCK.get()
+        self._where, self._clock = where, _exchanges.around().clock
         self._stored = {} if self._clock is None else stored["time"]
         self.seconds: float | None = None if self._clock is None else self._stored.get("seconds", 0.0)
         self._began = 0.0  # the last exchange

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate, tree
+from jfed._user_code._values import has_value
 
 Rates = str | float | Sequence[float]
 
@@ -20,9 +21,7 @@ _LETTERS = "abcde"  # HeteroFL's levels, each half as wide as the one before
 
 def levels(where: str, rates: Rates) -> list[float]:
     """Reads the argument `rates` of a method; a level that is twice as common is there twice."""
-    _validate.has_value(
-        where, "rates", rates, "Pass Python numbers, and build a separate method for each choice of rates"
-    )
+    has_value(where, "rates", rates, "Pass Python numbers, and build a separate method for each choice of rates")
     try:
         if isinstance(rates, str):
             found = [rate for word in rates.split("-") for rate in _of_word(word)]

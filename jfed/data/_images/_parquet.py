@@ -6,19 +6,17 @@ column, in which -1 is no label. A part is cut into shards such as train-00000-o
 
 import contextlib
 import functools
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jfed import _machine
-from jfed._storage import _files
 from jfed._training import _labels
 from jfed.data import _classes, _hugging_face
 from jfed.data._images import _listing, _pixels, _words
 from jfed.data._images._listing import Entry, Listing, Parts
-from jfed.data._tables import _limits
+from jfed.data._tables import _libraries, _limits
 
 MOST_CLASSES = 1_000_000
 
@@ -210,23 +208,6 @@ def _image_columns(schema: Any) -> list[str]:
     return [field.name for field in schema if holds_bytes(field.type)]
 
 
-def _class_names(path: Path, schema: Any) -> dict[str, list[str]]:
-    """The names of the classes of each `ClassLabel` column."""
-    try:
-        features = json.loads((schema.metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features", {})
-        described = {column: feature for column, feature in features.items() if isinstance(feature, dict)}
-        return {
-            column: [str(name) for name in feature["names"]]
-            for column, feature in described.items()
-            if feature.get("_type") == "ClassLabel" and feature.get("names")
-        }
-    except _files.MISFIT as error:
-        raise ValueError(
-            f"{path}: the `huggingface` metadata in this file, which name the classes, are damaged ({error}). Download "
-            "the file again."
-        ) from error
-
-
 def _column(path: Path | str, schema: Any, option: str, given: str | None, candidates: list[str]) -> str:
     """The column that is given, or else the one that is named like the option, or the only candidate."""
     if given is not None and given not in schema.names:
@@ -248,7 +229,7 @@ def _column(path: Path | str, schema: Any, option: str, given: str | None, candi
 
 def _shard(path: Path, columns: Columns) -> _Shard:
     schema = _schema(path)
-    names = _class_names(path, schema)
+    names = _libraries.class_names(path, schema)
     image, wanted = _chosen(path, schema, names, columns)
     with _opened(path) as file:
         stored = sum(file.metadata.row_group(i).total_byte_size for i in range(file.num_row_groups))

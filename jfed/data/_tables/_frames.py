@@ -10,7 +10,6 @@ import numpy as np
 
 from jfed import _machine, _validate, messages
 from jfed._storage import _files
-from jfed.data._images import _parquet
 from jfed.data._tables import _cells, _delimited, _encodings, _libraries, _limits, _records, _shards, _workbooks
 from jfed.data._tables._cells import Asked, Cells, Format
 
@@ -224,7 +223,7 @@ def _with_schema(path: Path, frame: Any, schema: Any, asked: Asked, form: Format
         messages.warn(
             messages.Notice, f"{path}: {count} rows have no values in the columns {names!r:.200}, so they are left out"
         )
-    return cells._replace(class_names=_parquet._class_names(path, schema), from_arrow=True)
+    return cells._replace(class_names=_libraries.class_names(path, schema), from_arrow=True)
 
 
 def _holds_objects(kind: Any) -> bool:

@@ -3,6 +3,7 @@
 None of these packages is imported unless a value is one of its tables.
 """
 
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _machine
+from jfed._storage import _files
 
 
 def is_frame(value: Any) -> bool:
@@ -41,13 +43,28 @@ def with_names(numbers: Any, names: list[str]) -> Any:
 
 def _of_arrow(table: Any) -> Any:
     """A `ClassLabel` of Hugging Face's datasets becomes a `Categorical`, as it does in a `Dataset`."""
-    from jfed.data._images import _parquet
-
     frame = table.to_pandas()
-    for column, names in _parquet._class_names(Path("the table"), table.schema).items():
+    for column, names in class_names(Path("the table"), table.schema).items():
         if column in frame:
             frame[column] = with_names(frame[column], names)
     return frame
+
+
+def class_names(path: Path, schema: Any) -> dict[str, list[str]]:
+    """The names of the classes of each `ClassLabel` column."""
+    try:
+        features = json.loads((schema.metadata or {}).get(b"huggingface", "{}")).get("info", {}).get("features", {})
+        described = {column: feature for column, feature in features.items() if isinstance(feature, dict)}
+        return {
+            column: [str(name) for name in feature["names"]]
+            for column, feature in described.items()
+            if feature.get("_type") == "ClassLabel" and feature.get("names")
+        }
+    except _files.MISFIT as error:
+        raise ValueError(
+            f"{path}: the `huggingface` metadata in this file, which name the classes, are damaged ({error}). Download "
+            "the file again."
+        ) from error
 
 
 def _is_a(value: Any, module: str, name: str) -> bool:

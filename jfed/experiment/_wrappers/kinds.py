@@ -130,7 +130,7 @@ def _limited(algorithm: Algorithm, exchanges: int, noise: str | None) -> Algorit
         return algorithm
 
     def round_fn(state: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
-        with _exchanges.under(_exchanges.LIMITS, _exchanges.Limits(exchanges, noise)):
+        with _exchanges.under(limits=_exchanges.Limits(exchanges, noise)):
             return algorithm.round(state, cohort, key)
 
     return _declaration.wrapped(algorithm, round=round_fn)

@@ -24,6 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import _validate
+from jfed._user_code._values import has_value
 
 TOLERANCE = 1e-6
 """How far a sum of weights may be from 1."""
@@ -92,7 +93,7 @@ def from_matrix(matrix: Any, *, name: str = "matrix") -> Topology:
         "To trace the weights, give the edges separately as a fixed adjacency matrix, as in from_graph(adjacency, "
         "weights=lambda adjacency: matrix)"
     )
-    _validate.has_value("from_matrix", "matrix", matrix, cure, decides="which edges the graph has")
+    has_value("from_matrix", "matrix", matrix, cure, decides="which edges the graph has")
     if hasattr(matrix, "tocoo"):
         rounds = [matrix]
     elif isinstance(matrix, list | tuple) and all(hasattr(one, "tocoo") for one in matrix):

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from jfed import _validate
+from jfed._user_code._values import has_value
 from jfed.gossip.topology import graph
 from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, uniform
 
@@ -198,7 +199,7 @@ def erdos_renyi(n: int, probability: float, *, seed: int, weights: Weights = met
     (1, 4, 6)
     """
     _whole("erdos_renyi", n=n)
-    _validate.has_value("erdos_renyi", "probability", probability, _ONE_GRAPH, decides=_EDGES)
+    has_value("erdos_renyi", "probability", probability, _ONE_GRAPH, decides=_EDGES)
     _validate.within("erdos_renyi", "probability", probability, 0, 1, "a good start is 2 ln(n) / n")
 
     def draw(rng: np.random.Generator) -> np.ndarray:
@@ -256,7 +257,7 @@ def small_world(n: int, neighbours: int, rewire: float, *, seed: int, weights: W
     4
     """
     _whole("small_world", n=n, neighbours=neighbours)
-    _validate.has_value("small_world", "rewire", rewire, _ONE_GRAPH, decides=_EDGES)
+    has_value("small_world", "rewire", rewire, _ONE_GRAPH, decides=_EDGES)
     _validate.within("small_world", "rewire", rewire, 0, 1, "a good start is 0.1")
     if neighbours >= n or neighbours % 2:
         raise ValueError(
@@ -299,7 +300,7 @@ def geometric_positions(n: int, radius: float, *, seed: int) -> np.ndarray:
      [0.04 0.02]]
     """
     _whole("geometric", n=n)
-    _validate.has_value("geometric", "radius", radius, _ONE_GRAPH, decides=_EDGES)
+    has_value("geometric", "radius", radius, _ONE_GRAPH, decides=_EDGES)
     _validate.positive("geometric", "radius", radius, "a good start is 0.3")
     given, enough = f"geometric(n={n}, radius={radius})", np.sqrt(2 * np.log(n) / (np.pi * n))
     return _connected(

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.random import threefry2x32_p
 
-from jfed import _axis, _hardware, _machine, messages
+from jfed import _axis, _machine, _tracing, messages
 
 _QUERIES = 512  # of a block on an accelerator; a sequence with no more is short
 _QUERIES_ON_CPU = 128  # whose scores stay in its caches
@@ -30,7 +30,7 @@ def is_long(queries: int, keys: int, *, saves_memory: bool = False) -> bool:
 
 def has_gpu() -> bool:
     """Whether programs are traced for a GPU that is present; a dry run cannot ask an absent one for its kernels."""
-    return _machine.host_runs_loops() and _hardware.absent.value is None
+    return _machine.host_runs_loops() and _tracing.now().absent is None
 
 
 def note(queries: int, reason: str) -> None:

@@ -13,12 +13,9 @@ import jax.export
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _axis, messages
+from jfed import _axis, _tracing, messages
 from jfed.models._attention import limits, primitives
 from jfed.models._attention.standard import Standard, in_blocks
-
-products_in = jax.make_user_context(default_value=None)
-"""The name of the dtype to which mixed precision will round the products that are traced now, if any."""
 
 _SHORTEST = 128  # tokens, below which the scores are no larger than the operands
 _TOLERANCE = 8  # of the probe, in roundings of the dtype
@@ -73,8 +70,8 @@ def attended(
 def _dtype_of_kernel(q: jax.Array) -> str | None:
     """Mixed precision in float16 scales each product, which the kernel cannot do; bfloat16 needs no scales."""
     if q.dtype in (jnp.bfloat16, jnp.float16):
-        return "bfloat16" if products_in.value == "float16" else q.dtype.name
-    is_rounded = products_in.value is not None and jax.config.jax_default_matmul_precision is None
+        return "bfloat16" if _tracing.now().products_in == "float16" else q.dtype.name
+    is_rounded = _tracing.now().products_in is not None and jax.config.jax_default_matmul_precision is None
     return "bfloat16" if q.dtype == jnp.float32 and is_rounded else None
 
 

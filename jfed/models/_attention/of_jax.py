@@ -14,19 +14,19 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jfed import _tracing
 from jfed._jax import compatibility
 from jfed.models._attention.limits import Hidden
 from jfed.models._attention.operation import attend
 from jfed.models._attention.standard import Standard
 
-_is_in_model = jax.make_user_context(default_value=False)  # so that `jax.jit` keeps the two traces apart
 _BY_POSITION = {"is_causal": False, "local_window_size": None, "q_seqlen": None}  # with the values that turn them off
 _KNOWN = {*_BY_POSITION, "kv_seqlen", "scale", "return_residual"}
 
 
 def recognising(function: Callable, /, *args: Any, **kwargs: Any) -> Any:
     """Calls a function, and hands over the calls within it."""
-    with _is_in_model(True), compatibility.with_attention(_attention):
+    with _tracing.changed(is_in_model=True), compatibility.with_attention(_attention):
         return function(*args, **kwargs)
 
 
@@ -36,7 +36,7 @@ dot_product_attention = functools.partial(recognising, jax.nn.dot_product_attent
 
 def _attention(original: Callable, *arrays: Any, **options: Any) -> Any:
     is_known = len(arrays) == 5 and _KNOWN - {"return_residual"} <= options.keys() <= _KNOWN
-    if not _is_in_model.value or not is_known or options.get("return_residual"):
+    if not _tracing.now().is_in_model or not is_known or options.get("return_residual"):
         return original(*arrays, **options)
     q, k, v, bias, mask = arrays
     formula = functools.partial(_formula, original, options)

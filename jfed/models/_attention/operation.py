@@ -5,9 +5,8 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.export
 
-from jfed import _axis
+from jfed import _axis, _tracing
 from jfed._jax import programs
-from jfed._programs import _probe
 from jfed.models._attention import blocks, cudnn, limits
 from jfed.models._attention.standard import Standard
 
@@ -47,7 +46,7 @@ def attend(
     if any(map(jax.export.is_symbolic_dim, (q.shape[axis], k.shape[axis]))):
         return formula(q, for_formula(k), for_formula(v), None, *by_query)
     obstacle = None
-    if blocks.has_gpu() and not _probe.probing.value and programs.is_compiling():
+    if blocks.has_gpu() and not _tracing.now().is_probe and programs.is_compiling():
         fused = cudnn.attended(q, k, v, axis, standard, hidden)
         if not isinstance(fused, cudnn.Declined):
             return fused

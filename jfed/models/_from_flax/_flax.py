@@ -16,7 +16,7 @@ import itertools
 import types
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -94,8 +94,14 @@ def inputs(module: Any, x: Tree, method: str = "__call__") -> tuple[tuple, dict[
     return (tuple(x) if several and isinstance(x, tuple | list) else (x,)), {}
 
 
-_counted: ContextVar[jax.Array | None] = ContextVar("counted", default=None)
-_pooled: ContextVar[jax.Array | None] = ContextVar("pooled", default=None)
+class _Real(NamedTuple):
+    """The rows that count for batch statistics."""
+
+    of_batch: jax.Array | None = None
+    pooled: jax.Array | None = None
+
+
+_real = ContextVar("real", default=_Real())  # noqa: B039
 _traces = itertools.count()
 
 
@@ -105,26 +111,26 @@ def counting(real: jax.Array | None) -> Iterator[None]:
 
     All rows count if `real` [B] is None or all False.
     """
-    token = _counted.set(None if real is None else real | ~jnp.any(real))
+    token = _real.set(_real.get()._replace(of_batch=None if real is None else real | ~jnp.any(real)))
     try:
         yield
     finally:
-        _counted.reset(token)
+        _real.reset(token)
 
 
 @contextlib.contextmanager
 def counting_pooled(real: jax.Array) -> Iterator[None]:
     """Names the real rows of inputs with another length than the batch's, such as graphs after pooling their nodes."""
-    token = _pooled.set(real)
+    token = _real.set(_real.get()._replace(pooled=real))
     try:
         yield
     finally:
-        _pooled.reset(token)
+        _real.reset(token)
 
 
 def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None:
     """Returns the value of `mask` for a layer's input [B, ...]."""
-    real, name = _counted.get(), type(layer).__name__
+    real, name = _real.get().of_batch, type(layer).__name__
     if real is None:
         return given
     if getattr(layer, "axis_name", None) is not None:
@@ -132,7 +138,7 @@ def _mask(layer: Any, x: jax.Array, given: jax.Array | None) -> jax.Array | None
             f"{name}(axis_name={layer.axis_name!r}): a mean over devices would include the padding rows of a short "
             "batch. You can leave out axis_name, since jfed averages running statistics together with the parameters."
         )
-    if (pooled := _pooled.get()) is not None and x.shape[:1] == pooled.shape:
+    if (pooled := _real.get().pooled) is not None and x.shape[:1] == pooled.shape:
         real = pooled
     if x.shape[:1] != real.shape:
         raise ValueError(
@@ -161,7 +167,7 @@ def linen_layers_told() -> Iterator[None]:
 
     def intercept(call: Any, args: tuple, rest: dict, context: Any) -> Any:
         layer = context.module
-        if _counted.get() is None or layer.scope is None:
+        if _real.get().of_batch is None or layer.scope is None:
             return call(*args, **rest)
         # Keeps a `linen.jit` inside the module from reusing a program that holds the rows of an earlier `counting`.
         layer.scope.flags = {**layer.scope.flags, "counting_trace": trace}
@@ -203,7 +209,7 @@ def tell_nnx_layers(module: Any) -> None:
 
 def begin_trace(module: Any) -> None:
     """Keeps an `nnx.jit` inside a module from reusing a program that holds the rows of an earlier `counting`."""
-    if _counted.get() is not None:
+    if _real.get().of_batch is not None:
         this = object()
         for layer in _measuring(module):
             layer.counting_trace = this  # a static attribute: another value, another program
@@ -250,5 +256,5 @@ def _unless_masked(kind: Any) -> Callable:
 
 def _refuse_while_counting(layer: Any) -> None:
     own = [value for value in vars(layer).values() if isinstance(value, package("nnx").BatchStat)]
-    if _counted.get() is not None and _has_floats(own):
+    if _real.get().of_batch is not None and _has_floats(own):
         _refuse(layer)

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 
+from jfed import _tracing
 from jfed.core import Tree
 from jfed.models._from_flax import _flax
 from jfed.models._inner import labels, methods
@@ -47,7 +48,7 @@ def _own_methods(module: Any, kind: type) -> list[str]:
 
 def label_nnx(module: Any) -> None:
     """Makes the submodules of an `nnx.Module` label their calls, if that is wanted; changes it in place."""
-    for name, layer in _submodules(module).items() if labels.wanted.value else ():
+    for name, layer in _submodules(module).items() if _tracing.now().labels_layers else ():
         layer.jfed_name = name
         kind: Any = type(layer)
         object.__setattr__(layer, "__class__", _labelling(kind))
@@ -95,7 +96,11 @@ def labelled_in_linen() -> Iterator[None]:
         finally:
             running.pop()
 
-    with _flax.package("linen").intercept_methods(intercept) if labels.wanted.value else contextlib.nullcontext():
+    with (
+        _flax.package("linen").intercept_methods(intercept)
+        if _tracing.now().labels_layers
+        else contextlib.nullcontext()
+    ):
         yield
 
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _cpu, _reverse, _stopwatch, _torch, _validate, messages, tree
+from jfed import _cpu, _reverse, _stopwatch, _torch, _tracing, _validate, messages, tree
 from jfed._distributed import _closures
 from jfed._jax import programs
 from jfed.core import Tree
@@ -378,7 +378,9 @@ class Converted:
             inputs, real = [jnp.concatenate([x, x]) for x in inputs], jnp.array([True, False])
         shapes = _shapes(inputs)
         exported = (
-            self._labelled(training, shapes, is_doubled) if labels.wanted.value else self._exported(training, shapes)
+            self._labelled(training, shapes, is_doubled)
+            if _tracing.now().labels_layers
+            else self._exported(training, shapes)
         )
         outputs, new = exported.outputs(arrays, inputs, key, real)
         return exported.structure.unflatten([self._shown(is_doubled, y) for y in outputs]), new

@@ -13,12 +13,12 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
+from jfed import _tracing
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models._inner import labels, reading
 
 _ASKING, _READING = "asking", "reading"
-_caller = jax.make_user_context(default_value=None)
 
 
 class _HasLoss(Exception):
@@ -28,7 +28,7 @@ class _HasLoss(Exception):
 def call(function: Callable, /, *args: Any, **kwargs: Any) -> tuple[Tree, jax.Array | None]:
     """Returns the result of a call, and the sum of the auxiliary losses within it; None if there are none."""
     try:
-        with _caller(_ASKING):
+        with _tracing.changed(auxiliary_caller=_ASKING):
             return function(*args, **kwargs), None
     except _HasLoss:
         pass
@@ -37,7 +37,7 @@ def call(function: Callable, /, *args: Any, **kwargs: Any) -> tuple[Tree, jax.Ar
     def run(program: ClosedJaxpr) -> list[jax.Array]:
         return reading.with_losses(program, losses)
 
-    with _caller(_READING):
+    with _tracing.changed(auxiliary_caller=_READING):
         result = programs.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
     return result, functools.reduce(jnp.add, losses) if losses else None
 
@@ -54,12 +54,12 @@ def added(values: Any, loss: jax.Array | None) -> Any:
 
 def announce() -> None:
     """Declares that the model will `report` a loss; before its forward pass, this saves one trace of that."""
-    if _caller.value == _ASKING:
+    if _tracing.now().auxiliary_caller == _ASKING:
         raise _HasLoss
 
 
 def report(loss: jax.Array) -> None:
     """Hands a model's scalar loss to the `call` around it, if there is one."""
     announce()
-    if _caller.value == _READING:
+    if _tracing.now().auxiliary_caller == _READING:
         labels.label(loss, labels.Loss())

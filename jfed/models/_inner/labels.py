@@ -16,12 +16,9 @@ import numpy as np
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import tree
+from jfed import _tracing, tree
 from jfed._jax import axes, operations
 from jfed.core import Tree
-
-wanted = jax.make_user_context(default_value=False)
-"""Whether models label their layers. JAX traces compiled functions anew when such a context changes."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -86,7 +83,7 @@ def label(x: Any, tag: Any) -> jax.Array:
 
 def as_whole(params: Tree) -> Tree:
     """Returns the parameters of a model, whose paths from here on name its layers."""
-    if not wanted.value:
+    if not _tracing.now().labels_layers:
         return params
     model = object()
     return jax.tree.map_with_path(
@@ -97,13 +94,13 @@ def as_whole(params: Tree) -> Tree:
 @contextlib.contextmanager
 def within(params: Tree, *, names_all: bool = True) -> Iterator[None]:
     """Declares that a block computes the module with these parameters; the block labels its layers by `labelled`."""
-    if wanted.value:
+    if _tracing.now().labels_layers:
         label(np.float32(0), Begin(names_all))
         for path, x in tree.by_path(params).items():
             if is_array(x):
                 label(x, Own(path))
     yield
-    if wanted.value:
+    if _tracing.now().labels_layers:
         label(np.float32(0), End())
 
 
@@ -112,7 +109,7 @@ def labelled(name: str, side: str, value: Tree) -> Tree:
 
     Only arrays and tuples are replaced. The model may change a list in place, or rely on the order of a dict.
     """
-    if not wanted.value:
+    if not _tracing.now().labels_layers:
         return value
     leaves, structure = jax.tree.flatten(value)
     is_replaced = is_immutable(value)
@@ -147,7 +144,7 @@ def layer[**Others](function: Callable[Concatenate[Tree, Others], Any]) -> Calla
 
 def _as_layer(call: Callable, params: Tree, args: tuple, named: dict[str, Any]) -> Any:
     """An inner function that named the context `wanted` could not be pickled."""
-    if not wanted.value:
+    if not _tracing.now().labels_layers:
         return call(*args, **named)
     with within(params, names_all=False):
         return called("", call, args, named)
@@ -155,7 +152,7 @@ def _as_layer(call: Callable, params: Tree, args: tuple, named: dict[str, Any]) 
 
 def statistics(old: Tree, new: Tree) -> None:
     """Labels running statistics, so that a loss which reads only inner layers updates them too."""
-    if wanted.value:
+    if _tracing.now().labels_layers:
         for is_new, values in ((False, old), (True, new)):
             for x in jax.tree.leaves(values):
                 label(x, Statistic(is_new))

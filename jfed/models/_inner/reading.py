@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
-from jfed import _cpu
+from jfed import _cpu, _tracing
 from jfed._jax import bodies, operations, programs
 from jfed.core import Tree
 from jfed.models._inner import labels
@@ -45,7 +45,7 @@ class Program:
     """
 
     def __init__(self, function: Callable[[Tree], Tree], params: Tree):
-        with labels.wanted(True):
+        with _tracing.changed(labels_layers=True):
             self._closed, shapes = jax.make_jaxpr(lambda: function(labels.as_whole(params)), return_shape=True)()
         self.params, self._structure = params, jax.tree.structure(shapes)
         self.places: dict[str, dict[str, dict[int, Place]]] = {}

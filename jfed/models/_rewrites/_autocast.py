@@ -27,14 +27,13 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
+from jfed import _tracing
 from jfed._gpu import rewriting
 from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.axes import Operation
 from jfed._jax.operations import Kind
-from jfed._programs import _probe
 from jfed.core import Tree
 from jfed.models import conv
-from jfed.models._attention import cudnn
 
 # Those that `half_product` can stand for. Any other product of jfed is replaced by its plain form.
 _PRODUCTS = {p.name: p for p in (jax.lax.dot_general_p, jax.lax.conv_general_dilated_p, *conv.PRIMITIVES)}
@@ -69,7 +68,7 @@ def autocast(function: Callable[..., Tree], dtype: str, narrow: Narrow = _WIDE) 
 
     def autocast_fn(*args: Any, **kwargs: Any) -> Tree:
         # A global default of the precision would look like a layer's own choice.
-        with jax.default_matmul_precision(None), cudnn.products_in(dtype):
+        with jax.default_matmul_precision(None), _tracing.changed(products_in=dtype):
             return programs.computed_by(run, functools.partial(function, *args, **kwargs), always=True)
 
     return autocast_fn
@@ -171,7 +170,7 @@ def _rounded(x: jax.Array, dtype: Any) -> jax.Array:
 
 
 def _in_16_bits(a: jax.Array, b: jax.Array, product: Product, *, emulated: bool) -> jax.Array:
-    if _probe.probing.value:
+    if _tracing.now().is_probe:
         return _plain(a, b, product)
     dtype = dict(product.settings).get("preferred_element_type") or jnp.result_type(a, b)
     is_wide = product.name == "dot_general" and not product.narrow.result  # cuDNN returns the dtype of its operands

@@ -30,7 +30,7 @@ import jax.export
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _machine
+from jfed import _machine, _tracing
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models import layers
@@ -43,9 +43,6 @@ from jfed.tree import nbytes, wide, wide_dtype
 _KEPT_BYTES = 2**29  # of the outputs of all dense layers for one batch, up to which gradients keep them by default
 _KEPT_SHARE = 1 / 6  # likewise, of what training leaves of an accelerator's memory, if that is more
 _OUTPUT = "output of a dense layer"
-
-keeps_activations = jax.make_user_context(default_value=None)
-"""Whether a step has room for all activations and logits of the loss that is traced now; None if nobody has counted."""
 
 
 @functools.partial(jax.tree_util.register_dataclass, data_fields=["a", "b", "added"], meta_fields=["scale", "dropout"])
@@ -257,7 +254,7 @@ def blocks(architecture: Architecture, params: Tree, x: Tree, key: jax.Array | N
     state = embed(architecture, params["embed"], x)
     state = state._replace(h=layers.dropout(_key(key, "embed"), architecture.dropout, state.h))
     outputs = _bytes_of_outputs(architecture, params["block_0"], state.h)
-    if recompute is None and keeps_activations.value:
+    if recompute is None and _tracing.now().keeps_activations:
         apply: Callable = _kept
     elif recompute is None and not jax.export.is_symbolic_dim(outputs) and outputs <= _room_for_outputs(params):
         apply = _with_outputs_kept
@@ -299,7 +296,7 @@ _recomputed = _checkpointed()
 
 def _room_for_outputs(params: Tree) -> float:
     """Training may hold the weights, their gradient and two moments."""
-    if keeps_activations.value is not None or not _machine.on_accelerator():
+    if _tracing.now().keeps_activations is not None or not _machine.on_accelerator():
         return _KEPT_BYTES
     return max(_KEPT_BYTES, _KEPT_SHARE * (_machine.device_memory() - 4 * nbytes(params)))
 

@@ -18,14 +18,13 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _cpu, _validate, tree
+from jfed import _cpu, _tracing, _validate, tree
 from jfed import mesh as meshes
 from jfed._distributed import _virtual
 from jfed._gpu import compiler
 from jfed._jax import programs
 from jfed._training import _labels
 from jfed.core import Tree
-from jfed.models import _vocabulary
 from jfed.parallel._traced import frozen, tracing
 from jfed.parallel._traced.frozen import FrozenShards
 from jfed.parallel._traced.partition import Array, Partition, Role
@@ -99,7 +98,7 @@ class Evaluator:
             return [jnp.stack([jnp.stack([_labels.sum_of_real(x, real) for x in pairs[name]]) for name in names])]
 
         with _virtual.tracing_for(self._mesh):
-            with _vocabulary.is_split(request.size("tensor") > 1):
+            with _tracing.changed(splits_vocabulary=request.size("tensor") > 1):
                 program = tracing.without_calls(tracing.traced(sums, shapes))
             program = frozen.as_inputs(program, self._training.plan.frozen.arrays, len(shapes) - len(leaves))
             for name in ("tensor", "data"):

@@ -9,11 +9,10 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _marks, messages, statistics
+from jfed import _marks, _tracing, messages, statistics
 from jfed._jax import bodies, dataflow, passes
 from jfed._jax.programs import are_arrays
 from jfed.core import Tree
-from jfed.models import _vocabulary
 from jfed.parallel._traced import assignment, frozen, stacks, tensor, tracing
 from jfed.parallel._traced import cuts as cutting
 from jfed.parallel._traced.frozen import Frozen
@@ -73,7 +72,7 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     if request.microbatches > 1 and _marks.of(request.loss).made_of.criterion is None:
         _losses.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _losses.total_of("on_mesh", request.loss)
-    with _vocabulary.is_split(request.size("tensor") > 1):
+    with _tracing.changed(splits_vocabulary=request.size("tensor") > 1):
         program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
     opened = passes.inline(program, _CLOSED)
     if not all(are_arrays(eqn.invars) for eqn in opened.program.eqns):

@@ -10,11 +10,10 @@ from typing import Any
 
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _machine
+from jfed import _machine, _tracing
 from jfed._jax import operations
 from jfed._programs import _buffers
 from jfed._programs._buffers import Need
-from jfed.models.published.forward import keeps_activations
 from jfed.parallel._traced.plan import Plan, Request
 from jfed.parallel._traced.step import BatchGradient
 
@@ -38,13 +37,13 @@ def fitting_gradient(
     """
     first = request._replace(recompute=bool(request.recompute))
     if 2 * state < _machine.device_memory():  # a round that is not given the old state's memory holds two
-        with keeps_activations(True):
+        with _tracing.changed(keeps_activations=True):
             plan = planned()
             if _least_activations(request, plan) < _machine.device_memory():
                 gradient = make(first, plan)
                 if _fits(gradient, 2 * state):
                     return gradient
-    with keeps_activations(False):
+    with _tracing.changed(keeps_activations=False):
         plan = planned()
         gradient = make(first, plan)
         if request.recompute is not None or _fits(gradient, state):

@@ -8,9 +8,8 @@ import jax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _validate, messages, tree
+from jfed import _tracing, _validate, messages, tree
 from jfed.core import Tree
-from jfed.models import _vocabulary
 from jfed.models.losses import cross_entropy
 from jfed.parallel._traced import tensor, tracing
 from jfed.parallel._traced.training import shapes_of
@@ -80,5 +79,5 @@ def stacked_vectors(loss: Callable, params: Tree, batch: Tree) -> list[str]:
 
 
 def _program(where: str, loss: Callable, params: Tree, batch: Tree) -> ClosedJaxpr:
-    with _vocabulary.is_split(True):
+    with _tracing.changed(splits_vocabulary=True):
         return tracing.traced(_losses.total_of(where, loss), [params, shapes_of(batch), jax.random.key(0)])

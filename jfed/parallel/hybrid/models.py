@@ -15,6 +15,7 @@ import numpy as np
 from jax import lax
 
 from jfed import _axis, _validate
+from jfed._user_code._values import has_value
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import assembled, gathered
 from jfed.tree import wide_dtype
@@ -125,7 +126,7 @@ def alexnet(
                 f"as {original}."
             )
     _validate.at_least_one("alexnet", "num_classes", num_classes, "give the number of classes in your data")
-    _validate.has_value("alexnet", "width", width, "Give a Python number, such as 0.25")
+    has_value("alexnet", "width", width, "Give a Python number, such as 0.25")
     _validate.positive(
         "alexnet", "width", width, "use 1 for the original AlexNet, or 0.0625 for a narrow one that trains on a CPU"
     )

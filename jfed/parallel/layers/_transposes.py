@@ -19,11 +19,9 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis
+from jfed import _axis, _tracing
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed.core import Tree
-
-_transposed_axes = jax.make_user_context(default_value=frozenset())  # a context of JAX, which keeps its caches apart
 
 
 class Pair(NamedTuple):
@@ -106,13 +104,15 @@ def _as_tangent(call: _Call, x: jax.Array) -> jax.Array:
 
 @functools.cache
 def _watch_maps() -> None:
-    compatibility.wrap_transposes_of_maps(lambda axes: _transposed_axes(_transposed_axes.value | axes))
+    compatibility.wrap_transposes_of_maps(
+        lambda axes: _tracing.changed(transposed_axes=_tracing.now().transposed_axes | axes)
+    )
 
 
 def _transpose(cotangent: Any, x: Any, *, call: _Call, **_: Any) -> list[Any]:
     if isinstance(cotangent, ad.Zero):
         return [None]
-    is_around = not _transposed_axes.value.isdisjoint(_axis.names_of(call.axis_name))
+    is_around = not _tracing.now().transposed_axes.isdisjoint(_axis.names_of(call.axis_name))
     if is_around and not _axis.has_types(call.axis_name):
         return list(jax.linear_transpose(call.plain, x.aval)(cotangent))
     return [_applied(call._replace(joins=not call.joins), cotangent)]

@@ -25,6 +25,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from jfed import _validate, tree
+from jfed._user_code._values import has_value
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import copied, exchanged, size, summed
 from jfed.parallel.layers.layered import Axes, divides
@@ -96,7 +97,7 @@ def mixture_of_experts(
             f"{where}(top={top}): there are {num_experts} experts, too few to route each token to {top} of them. Use "
             f"top={num_experts} or less."
         )
-    _validate.has_value(where, "capacity_factor", capacity_factor, "Give a Python number, such as 1.25")
+    has_value(where, "capacity_factor", capacity_factor, "Give a Python number, such as 1.25")
     _validate.positive(where, "capacity_factor", capacity_factor, "a good start is 1.25")
     _validate.at_least_zero(where, "balance", balance, "use 0.01 as a start, or 0 for no load-balancing loss")
     _validate.at_least_one(where, "groups", groups, "use 1 to compute the experts' capacity over each whole sequence")

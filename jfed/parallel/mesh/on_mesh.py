@@ -35,6 +35,7 @@ from jfed import mesh as meshes
 from jfed._distributed import _explicit
 from jfed._jax import bodies
 from jfed._training import _optimizer
+from jfed._user_code._values import has_value
 from jfed.core import Algorithm, Tree
 from jfed.models.losses import cross_entropy
 from jfed.models.parts import AnyModel
@@ -181,7 +182,7 @@ def on_mesh(
     _validate.flags(where, gradient_norm=gradient_norm)
     if recompute is not None:
         _validate.flags(where, recompute=recompute)
-    _validate.has_value(
+    has_value(
         where,
         "memory",
         memory,

@@ -25,6 +25,7 @@ from jfed import _validate, compress, tree
 from jfed._checkpoints.workers import has_rows_for_workers
 from jfed._distributed import _explicit
 from jfed._training import _declaration, _optimizer
+from jfed._user_code._values import has_value
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers
 from jfed.parallel.replicated._rounds import LocalRound
@@ -152,7 +153,7 @@ def sparseloco(
     Returns:
       An `Algorithm` whose round takes H local steps on a batch, and one outer step.
     """
-    _validate.has_value("sparseloco", "fraction", fraction, "Give a Python number, such as 1 / 32")
+    has_value("sparseloco", "fraction", fraction, "Give a Python number, such as 1 / 32")
     sparse = optax.chain(compress.top_k(fraction, block=(64, 64)), compress.bin_means(2))
     return diloco(loss, outer=optax.sgd(outer_rate), uplink=compress.error_feedback(sparse, decay=decay), **options)
 

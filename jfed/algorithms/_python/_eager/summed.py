@@ -77,7 +77,7 @@ class Summed:
 
     def _check_noise(self, state: Tree, cohort: Cohort, key: jax.Array) -> None:
         """Under a guarantee, refuses a new model that depends on those of clients other than through its noise."""
-        limits = _exchanges.LIMITS.get()
+        limits = _exchanges.around().limits
         if limits is None or limits.noise in self._checked:
             return
 
