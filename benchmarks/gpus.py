@@ -62,8 +62,8 @@ def tracing_for(target: str) -> Iterator[None]:
     """
     with (
         mock.patch("jax.default_backend", return_value="gpu" if target in TARGETS else "tpu"),
-        mock.patch("jfed._machine.device_memory", return_value=MEMORY[target]),
-        mock.patch("jfed._machine.free_memory", return_value=MEMORY[target]),
+        mock.patch("jfed._host._machine.device_memory", return_value=MEMORY[target]),
+        mock.patch("jfed._host._machine.free_memory", return_value=MEMORY[target]),
     ):
         yield
 

@@ -13,7 +13,8 @@ import textwrap
 from pathlib import Path
 
 import jfed
-from jfed import _machine, _status_line, _stopwatch, experiments
+from jfed import experiments
+from jfed._host import _machine, _status_line, _stopwatch
 from jfed.experiment import _help
 
 _COMMANDS = {

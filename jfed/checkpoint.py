@@ -28,12 +28,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding
 
-from jfed import _offload, _validate
 from jfed import tree as trees
-from jfed._checkpoints import additions, by_orbax, shards, steps, workers
+from jfed._base import _validate
 from jfed._distributed import _processes
-from jfed._offload import saving
-from jfed._storage import _files, _snapshots
+from jfed._storage import _files, _offload, _snapshots
+from jfed._storage._checkpoints import additions, by_orbax, shards, steps, workers
+from jfed._storage._offload import saving
 from jfed._training import _chacha20
 from jfed.core import Tree
 

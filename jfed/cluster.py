@@ -32,8 +32,9 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine, messages
+from jfed import messages
 from jfed._distributed import _processes, _roll_call, _sigterm
+from jfed._host import _machine
 from jfed._jax import compatibility
 
 _PORTS = range(61440, 65536)  # above those that Linux gives to outgoing connections

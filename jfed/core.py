@@ -16,8 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _sizes, _validate
-from jfed._records import Record, fact
+from jfed._base import _sizes, _validate
+from jfed._base._records import Record, fact
+from jfed._host import _machine
 
 Tree = Any
 """Any pytree of arrays."""

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
-from jfed import _marks
+from jfed._base import _marks
 from jfed._training import _declaration
 
 _Function = TypeVar("_Function", bound=Callable)

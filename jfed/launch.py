@@ -30,8 +30,9 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from jfed import _machine, _validate
+from jfed._base import _validate
 from jfed._distributed import _sigterm
+from jfed._host import _machine
 from jfed._storage import _files
 
 _GRACE = 3.0  # seconds between the request to end and the kill

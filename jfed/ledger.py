@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.core import Traffic
 

@@ -26,8 +26,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _machine, _marks, _validate
+from jfed._base import _axis, _marks, _validate
 from jfed._distributed import _explicit, _processes, _virtual
+from jfed._host import _machine
 from jfed._jax import compatibility
 from jfed.core import Tree
 from jfed.tree import OffDevice

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, cast
 
 import jax
 
-from jfed import _marks
+from jfed._base import _marks
 
 __all__ = [
     "Doubt",

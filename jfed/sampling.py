@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _sizes, _validate, shuffle
+from jfed import shuffle
+from jfed._base import _origins, _sizes, _validate
 from jfed._programs import _nan
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 

@@ -10,8 +10,8 @@ one pseudorandom bit per pair decides whether the two are swapped.
 import jax
 import jax.numpy as jnp
 
-from jfed._noise import scramble
-from jfed._xla_cpu import computed_once
+from jfed._base._noise import scramble
+from jfed._host._xla_cpu import computed_once
 
 ROUNDS = 24  # from 16 on, tests find no bias: in orders of 2 to 5 elements, in positions and neighbours of 50 and 600
 

@@ -17,11 +17,14 @@ import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _axis, _reverse, _tracing
+from jfed import _reverse
+from jfed._base import _axis, _tracing
+from jfed._base._running import Running, is_running
 from jfed._jax import bodies, dataflow
 from jfed._programs import _pruning
-from jfed._running import is_running
 from jfed.core import Tree
+
+__all__ = ["Auxiliary", "Running", "is_running", "measure", "scale", "vjp", "with_running_statistics"]
 
 _CHANGE = "jfed_change_of_statistics"
 

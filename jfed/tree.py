@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _xla_cpu
+from jfed._host import _xla_cpu
 from jfed._programs import _inventory
 from jfed.core import Tree
 from jfed.statistics import Auxiliary, Running, is_running, vjp

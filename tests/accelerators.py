@@ -41,7 +41,6 @@ from helpers import diloco_methods, own_models, small_graphs, tiny_models
 from jax.experimental import topologies
 
 from jfed import (
-    _sizes,
     algorithms,
     clients,
     collectives,
@@ -56,6 +55,7 @@ from jfed import (
     sampling,
     vertical,
 )
+from jfed._base import _sizes
 from jfed._jax import bodies
 from jfed.run._together import rounds_of_all
 

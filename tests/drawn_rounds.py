@@ -27,7 +27,8 @@ import optax
 import turns
 from launches import counted
 
-from jfed import _sizes, report
+from jfed import report
+from jfed._base import _sizes
 from jfed.compress import words
 from jfed.experiment import _by_name, profiling, registry
 from jfed.run.rounds import sampled_round

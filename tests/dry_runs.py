@@ -29,7 +29,9 @@ import jax
 import numpy as np
 import optax
 
-from jfed import _hardware, _tracing, core, mesh, models, parallel, report, tree
+from jfed import core, mesh, models, parallel, report, tree
+from jfed._base import _tracing
+from jfed._host import _hardware
 from jfed._training import _declaration
 from jfed.analysis import count
 from jfed.experiment._workloads.distributed import costs

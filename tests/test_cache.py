@@ -10,7 +10,7 @@ import pytest
 from jax import lax
 from jax.extend.core import Primitive
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._programs import _key
 from jfed._programs._key import key_of
 from jfed._storage import _cache

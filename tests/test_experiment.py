@@ -14,7 +14,8 @@ import pytest
 from jax.experimental.compilation_cache import compilation_cache
 from problem import PARAMS, POPULATION
 
-from jfed import _machine, checkpoint, data, experiment, local, privacy, report, run, sampling, tree
+from jfed import checkpoint, data, experiment, local, privacy, report, run, sampling, tree
+from jfed._host import _machine
 from jfed.algorithms import fedavg
 from jfed.clients import vectorised
 from jfed.core import Algorithm, Population, Traffic

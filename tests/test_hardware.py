@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from jfed import _hardware, _machine, _tracing
+from jfed._base import _tracing
 from jfed._distributed import _processes
-from jfed._hardware import Rates
+from jfed._host import _hardware, _machine
+from jfed._host._hardware import Rates
 
 MEASURED = Rates(1.0e12, 7e13, 1.4e14, 1.5e14)
 

@@ -12,7 +12,7 @@ import types
 import huggingface_hub.constants
 import pytest
 
-from jfed import _hub
+from jfed._host import _hub
 from jfed.models.published import _sentences, _weights
 
 NAME, OLD, NEW = "someone/tiny", "a" * 40, "b" * 40
@@ -167,7 +167,7 @@ def test_a_cache_that_was_put_together_by_hand_serves(tmp_path, monkeypatch):
 
 
 def test_the_cache_is_searched_in_a_process_that_has_not_used_the_hub(tmp_path):
-    code = "from jfed import _hub; _hub.folder('pretrained', 'some/model', ['config.json'], None)"
+    code = "from jfed._host import _hub; _hub.folder('pretrained', 'some/model', ['config.json'], None)"
     env = os.environ | {"HF_HUB_CACHE": str(tmp_path), "HF_HUB_OFFLINE": "1"}
     ran = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True)
     assert f"the cache {tmp_path} does not have all files" in ran.stderr.splitlines()[-1]

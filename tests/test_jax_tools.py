@@ -27,7 +27,8 @@ from helpers.cases import cases
 from helpers.every_part import KEY, TRAININGS
 
 import jfed
-from jfed import _marks, algorithms, local, models, run, sampling
+from jfed import algorithms, local, models, run, sampling
+from jfed._base import _marks
 from jfed._training import _declaration
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* needs all clients")
@@ -235,7 +236,7 @@ def test_a_wrapper_of_a_round_can_be_pickled():
 
 
 NOT_IN_A_METHOD = {
-    "_offload.window": "program",
+    "_storage._offload.window": "program",
     "_origins": "recorded",  # whose results are found by their names
     "_programs._probe": "_probe",
     "data.codecs": "token_codec",

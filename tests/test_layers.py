@@ -3,6 +3,7 @@
 import ast
 import dataclasses
 import functools
+import graphlib
 import json
 import re
 import subprocess
@@ -11,43 +12,25 @@ from pathlib import Path
 
 import pytest
 
-from jfed import _marks
+from jfed._base import _marks
 
 HOUSE = Path(__file__).parents[1] / "jfed"
-STORAGE = {"_storage", "_checkpoints", "_offload"}  # which import their libraries when they store
+STORAGE = {"_storage", "_host"}  # which import their libraries when they need them
 GROUND = STORAGE | {"cluster", "core", "declare", "tree", "mesh", "messages", "metrics", "shuffle", "statistics"}
-GROUND |= {"_cpu", "_distributed", "_gpu", "_hub", "_jax", "_programs", "_reverse", "_training", "_user_code"}
-GROUND |= {
-    "_axis",
-    "_display",
-    "_hardware",
-    "_interrupts",
-    "_machine",
-    "_marks",
-    "_noise",
-    "_origins",
-    "_sizes",
-    "_status_line",
-    "_stopwatch",
-    "_tangents",
-    "_torch",
-    "_unread",
-    "_validate",
-    "_xla_cpu",
-}
+GROUND |= {"_base", "_cpu", "_distributed", "_gpu", "_jax", "_programs", "_reverse", "_training", "_user_code"}
 FIRST = {"aggregate", "availability", "clients", "compress", "local", "problems", "sampling"}
-TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy", "_terminal"}
+TOP = {"run", "experiment", "checkpoint", "report", "ledger", "plot", "launch", "deploy"}
 DOORS = {"__main__", "experiments"}  # what a shell enters by
 MAY_IMPORT = (
     {room: GROUND | {room} for room in GROUND | FIRST}
     | {"aggregate": GROUND | {"aggregate", "local"}, "poisoning": GROUND | {"aggregate", "local", "poisoning"}}
     | {"analysis": GROUND | {"analysis"}, "collectives": GROUND | {"analysis", "compress", "collectives"}}
     | {"gossip": GROUND | FIRST | {"analysis", "collectives", "gossip"}}
-    | {"parallel": GROUND | FIRST | {"_terminal", "analysis", "collectives", "models", "parallel"}}
-    | {"data": GROUND | {"data"}, "models": GROUND | {"_terminal", "models"}}
+    | {"parallel": GROUND | FIRST | {"analysis", "collectives", "models", "parallel"}}
+    | {"data": GROUND | {"data"}, "models": GROUND | {"models"}}
     | {
         "privacy": GROUND | {"compress", "local", "privacy", "sampling"},
-        "vertical": GROUND | {"compress", "_terminal", "vertical"},
+        "vertical": GROUND | {"compress", "vertical"},
     }
     | {"systems": GROUND | {"analysis", "availability", "systems"}}
     | {"incentives": GROUND | FIRST | {"incentives"}}
@@ -73,10 +56,7 @@ MAY_IMPORT = (
         }
         for room in TOP
     }
-    | {
-        room: DOORS | {"experiment", "report", "_distributed", "_machine", "_status_line", "_stopwatch"}
-        for room in DOORS
-    }
+    | {room: DOORS | {"experiment", "report", "_distributed", "_host"} for room in DOORS}
 )
 FILES = sorted(path for path in HOUSE.rglob("*.py") if path != HOUSE / "__init__.py")
 
@@ -86,10 +66,15 @@ def room_of(path):
 
 
 @functools.cache
+def syntax(path):
+    return ast.parse(path.read_text())
+
+
+@functools.cache
 def imported(path):
     """Dotted names of all modules a file imports, wherever in it."""
     names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(syntax(path)):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -107,6 +92,28 @@ def test_a_room_imports_only_rooms_below_it():
     assert not upward
 
 
+def executed_imports(node):
+    """The statements that import from a module, also within functions, but not those for the type checker."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.ImportFrom):
+            yield child
+        elif not (isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING"):
+            yield from executed_imports(child)
+
+
+def test_no_imports_form_a_circle():
+    files = {".".join(x.relative_to(HOUSE.parent).with_suffix("").parts).removesuffix(".__init__"): x for x in FILES}
+    graph = {}
+    for module, path in files.items():
+        pairs = [(one.module, f"{one.module}.{x.name}") for one in executed_imports(syntax(path)) for x in one.names]
+        graph[module] = {name if name in files else package for package, name in pairs} - {module}
+    assert len(list(graphlib.TopologicalSorter(graph).static_order())) > len(FILES)  # it raises an error for a circle
+
+
+def test_few_private_entries_are_at_the_top():
+    assert len({room for room in map(room_of, FILES) if re.match("_[a-z]", room)}) <= 12
+
+
 WORKLOADS = HOUSE / "experiment" / "_workloads"
 OUTSIDE = [path for path in FILES if WORKLOADS not in path.parents]
 
@@ -120,7 +127,7 @@ def test_no_kind_of_workload_is_imported_outside_its_package():
 
 def test_no_comparison_asks_for_the_kind_of_its_workload():
     def asked(path):
-        nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Attribute)]
+        nodes = [node for node in ast.walk(syntax(path)) if isinstance(node, ast.Attribute)]
         names = {node.attr for node in nodes if ast.unparse(node.value).endswith(("cell", "clients", "workload", "]"))}
         return names & {"problem", "graph", "scenario", "regression", "request", "plain", "task"}
 
@@ -139,40 +146,25 @@ MARKS = set(
     "local_steps compresses rounds protects mechanism origin computes_as".split()
 )
 CONTEXTS = {
+    "_base/_origins.py": 1,
+    "_base/_tracing.py": 1,
+    "_base/_validate.py": 2,
     "_cpu/_cores/call.py": 1,
     "_cpu/_rewriting/call.py": 1,
-    "_hardware.py": 1,
-    "_origins.py": 2,
+    "_host/_stopwatch.py": 1,
     "_programs/_executables.py": 1,
     "_programs/_fixed.py": 1,
-    "_programs/_probe.py": 1,
-    "_sizes.py": 1,
-    "_stopwatch.py": 1,
-    "_training/_choices.py": 1,
     "_training/_effects.py": 1,  # a listener, which no computation reads
-    "_training/_exchanges.py": 5,
-    "_training/_whole_batches.py": 2,  # which decides only a refusal
-    "_training/_influence.py": 1,
+    "_training/_exchanges.py": 1,
     "_training/_stepping.py": 1,
-    "_user_code/_purity/__init__.py": 1,
-    "_validate.py": 2,
+    "_training/_whole_batches.py": 1,  # which decides only a refusal
     "algorithms/_builder/_indices.py": 1,
     "experiment/_described.py": 1,
     "experiment/_spelling.py": 1,
     "experiment/script.py": 1,
     "local/_terms.py": 1,
-    "models/_attention/cudnn.py": 1,
-    "models/_attention/of_jax.py": 1,
-    "models/_from_flax/_flax.py": 2,
-    "models/_inner/auxiliary.py": 1,
-    "models/_inner/labels.py": 1,
-    "models/_vocabulary.py": 1,
-    "models/published/forward.py": 1,
-    "parallel/layers/_transposes.py": 1,
-    "poisoning/adaptive.py": 1,
+    "models/_from_flax/_flax.py": 1,
     "report/_figures.py": 1,
-    "run/_quiet.py": 1,
-    "statistics.py": 2,
 }
 
 
@@ -182,7 +174,7 @@ def test_there_is_no_new_mark():
 
 def test_there_is_no_new_context_variable():
     def count(path):
-        calls = [ast.unparse(node.func) for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
+        calls = [ast.unparse(node.func) for node in ast.walk(syntax(path)) if isinstance(node, ast.Call)]
         return sum(bool(re.search(r"\b(ContextVar|make_user_context|threading\.local)\b", call)) for call in calls)
 
     assert {path.relative_to(HOUSE).as_posix(): count(path) for path in FILES if count(path)} == CONTEXTS
@@ -192,7 +184,13 @@ def test_only_messages_and_errors_read_the_frames_of_callers():
     reads_frames = re.compile(r"_getframe|_current_frames|f_locals|inspect\.(stack|currentframe)")
     found = {path.relative_to(HOUSE).as_posix() for path in FILES if reads_frames.search(path.read_text())}
     assert found == {
-        *("messages.py", "_status_line.py", "_training/_callers.py", "_training/_declaration.py", "run/_quiet.py"),
+        *(
+            "messages.py",
+            "_host/_status_line.py",
+            "_training/_callers.py",
+            "_training/_declaration.py",
+            "run/_quiet.py",
+        ),
         *("run/debugging.py", "models/_from_torch/recording.py"),
         "_user_code/_purity/_snapshot.py",
     }
@@ -220,7 +218,7 @@ OF_BODIES = set(
 
 def strings_near(path, attributes):
     """The strings in a file's constants, and in its expressions that read one of these attributes."""
-    module = ast.parse(path.read_text())
+    module = syntax(path)
     parts = [node for node in module.body if isinstance(node, ast.Assign | ast.AnnAssign)]
     for node in ast.walk(module):
         if isinstance(node, ast.Compare | ast.Subscript | ast.Call):

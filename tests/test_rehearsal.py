@@ -12,7 +12,8 @@ from helpers import manual
 slow = pytest.mark.slow
 START = """
 import jax, jax.numpy as jnp, numpy as np, optax, pytest
-from jfed import _machine, collectives, mesh
+from jfed._host import _machine
+from jfed import collectives, mesh
 
 def kinds(devices):
     return [device.device_kind for device in np.ravel(devices)]

@@ -9,7 +9,8 @@ import time
 
 import pytest
 
-from jfed import _status_line, _stopwatch, report
+from jfed import report
+from jfed._host import _status_line, _stopwatch
 
 
 @pytest.fixture
@@ -87,7 +88,7 @@ def test_a_status_line_ticks_in_a_silence_and_never_mixes_with_other_texts(wait)
 def test_a_long_step_of_a_comparison_ticks_on_a_terminal():
     code = """
 import sys, time
-from jfed import _stopwatch
+from jfed._host import _stopwatch
 with _stopwatch.running(in_command=True), _stopwatch.doing("training", "ours"):
     time.sleep(4)
 assert "write" not in vars(sys.stderr)
@@ -102,7 +103,7 @@ assert "write" not in vars(sys.stderr)
 @pytest.mark.slow
 def test_the_status_line_leaves_a_prompt_of_input_alone():
     code = """
-from jfed import _stopwatch
+from jfed._host import _stopwatch
 with _stopwatch.running(in_command=True), _stopwatch.doing("training", "ours"):
     input("Go on? ")
 """

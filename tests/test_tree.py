@@ -6,7 +6,8 @@ from helpers.float64 import enable_x64
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _xla_cpu, tree
+from jfed import tree
+from jfed._host import _xla_cpu
 
 LARGE = 2 * _xla_cpu._LARGE  # entries of a row that is added by a loop
 ROWS = {"a": jnp.arange(6.0).reshape(3, 2), "b": jnp.arange(3)}

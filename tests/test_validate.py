@@ -2,7 +2,8 @@ import numpy as np
 import problem
 import pytest
 
-from jfed import _validate, core, incentives
+from jfed import core, incentives
+from jfed._base import _validate
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed._xla_cpu import APPLIED, after, computed_once, sum_of_squares
+from jfed._host._xla_cpu import APPLIED, after, computed_once, sum_of_squares
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16, jnp.float16])

@@ -36,7 +36,8 @@ import numpy as np
 import optax
 from launches import Counts
 
-from jfed import _sizes, algorithms, clients, core, data, local, models, report, run, sampling, tree
+from jfed import algorithms, clients, core, data, local, models, report, run, sampling, tree
+from jfed._base import _sizes
 from jfed.clients._choice import schedules, wave_for_runs
 from jfed.clients._modelled_time import Schedule, ends_in_lanes
 from jfed.clients.lanes import map_of

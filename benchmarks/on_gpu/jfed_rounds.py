@@ -10,7 +10,9 @@ import jax
 import numpy as np
 import optax
 
-from jfed import _machine, _sizes, algorithms, clients, data, local, models, run, sampling, shuffle, statistics
+from jfed import algorithms, clients, data, local, models, run, sampling, shuffle, statistics
+from jfed._base import _sizes
+from jfed._host import _machine
 from jfed._training import _keys
 from jfed.clients import _accelerators, _choice, _modelled_time
 from jfed.core import ClientWork, Cohort, Population, Tree

@@ -11,7 +11,8 @@ from typing import Any
 import jax
 from jax.extend.core import ClosedJaxpr, Literal
 
-from jfed import _unread, messages, tree
+from jfed import messages, tree
+from jfed._base import _unread
 from jfed._gpu import compiler
 from jfed._jax import bodies, compatibility
 from jfed.core import Tree

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec, reshard
 
-from jfed import _marks, _validate
+from jfed._base import _marks, _validate
 from jfed._jax import programs
 from jfed.core import Tree
 

@@ -18,9 +18,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _machine
 from jfed._distributed import _sigterm
 from jfed._distributed._sigterm import Stopped
+from jfed._host import _machine
 from jfed._jax import compatibility
 
 _LONGEST_PAUSE = 0.25  # seconds between two questions to the store

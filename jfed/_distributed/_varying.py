@@ -16,7 +16,8 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _reverse, _validate
+from jfed import _reverse
+from jfed._base import _axis, _validate
 from jfed._distributed import _explicit
 from jfed._jax import bodies, compatibility, operations, programs, retracing
 from jfed._programs import _dependence

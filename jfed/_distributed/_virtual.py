@@ -5,8 +5,9 @@ import functools
 
 import jax
 
-from jfed import _machine, messages
+from jfed import messages
 from jfed._distributed import _processes
+from jfed._host import _machine
 
 MOST = 1024  # devices into which a CPU is split; each has threads of its own
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import jax
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._jax import compatibility
 from jfed.core import Tree
 

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _machine
+from jfed._host import _machine
 
 _MOST_TAPS = 64  # each is a slice in the program
 _DEPTHWISE = 4  # weights of a tap and a group, up to which a layer is elementwise

@@ -21,7 +21,7 @@ from jax.extend.core import primitives as primitives_of_jax
 from jfed._jax import compatibility, operations
 
 ONLY_A_RULE = "jfed_derivative"
-"""The name of a `CustomJvp` of `jfed._tangents`, which returns its values as they are and has only a rule."""
+"""The name of a `CustomJvp` of `jfed._base._tangents`, which returns its values as they are and has only a rule."""
 
 _PROGRAMS, _SEQUENCES = (ClosedJaxpr, Jaxpr), (tuple, list)
 
@@ -125,7 +125,7 @@ class CustomJvp(CustomDerivative):
 
     @property
     def is_only_a_rule(self) -> bool:
-        """Whether it is an operation of `jfed._tangents`, which returns its operands."""
+        """Whether it is an operation of `jfed._base._tangents`, which returns its operands."""
         return self.body.jaxpr.debug_info.func_name == ONLY_A_RULE
 
 

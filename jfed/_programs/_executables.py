@@ -28,10 +28,11 @@ import jax.numpy as jnp
 from jax.experimental import serialize_executable
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _machine, _stopwatch, _validate
+from jfed._base import _validate
 from jfed._cpu import _kernels
 from jfed._distributed import _closures
 from jfed._gpu import compiler
+from jfed._host import _machine, _stopwatch
 from jfed._jax import compatibility, programs, unread
 from jfed._programs._key import key_of
 from jfed._storage import _cache

@@ -12,7 +12,8 @@ from typing import Any
 
 import jax
 
-from jfed import _cpu, _marks, _validate, messages
+from jfed import _cpu, messages
+from jfed._base import _marks, _validate
 
 _Answers = dict[int, tuple[Any, dict]]  # by the id of a function: the function, and what is known about it
 

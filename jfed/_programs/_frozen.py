@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._jax import bodies, operations, passes, unread
 from jfed._jax.operations import Kind
 from jfed._programs import _dependence

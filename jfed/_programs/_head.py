@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _marks, _reverse, tree
+from jfed import _reverse, tree
+from jfed._base import _marks
 from jfed._jax import bodies, operations, passes, programs
 from jfed.core import Tree
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._jax.equality.description import Opaque, hashed, text
 
 _VARIABLES = ("XLA_FLAGS", "NPROC", "CC", "JFED_KERNELS", "JFED_XLA_WORKAROUNDS")

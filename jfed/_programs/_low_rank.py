@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _xla_cpu
+from jfed._host import _xla_cpu
 from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed._programs import _factors, _nan
 

@@ -17,7 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
-from jfed import _machine, _marks, _tracing, messages
+from jfed import messages
+from jfed._base import _marks, _tracing
+from jfed._host import _machine
 from jfed._jax import bodies, compatibility, unread
 from jfed._jax.equality.content import content
 from jfed._programs import _executables, _fixed, _rows

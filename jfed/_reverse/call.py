@@ -15,7 +15,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 from jax.interpreters import partial_eval as pe
 
-from jfed import _marks
+from jfed._base import _marks
 from jfed._jax import bodies, compatibility, programs
 from jfed._programs import _dependence
 from jfed._reverse import linear, mending, opening, reads

@@ -14,7 +14,7 @@ from jax import lax
 from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _axis
+from jfed._base import _axis
 from jfed._jax import bodies, compatibility, dataflow, programs, retracing
 from jfed._reverse import linear, reads, tape
 from jfed._reverse.linear import chosen, replaced

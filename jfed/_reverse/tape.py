@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _machine
+from jfed._base import _axis
+from jfed._host import _machine
 from jfed._reverse import reads
 
 FEWEST_SLOTS, MOST_SLOTS = 3, 16

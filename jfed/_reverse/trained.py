@@ -17,11 +17,11 @@ from typing import Any, cast
 import jax
 from jax.extend.core import Primitive
 
-from jfed import _marks
+from jfed._base import _marks
+from jfed._base._running import is_running
 from jfed._jax import bodies, compatibility
 from jfed._reverse import mending
 from jfed._reverse.call import bound, calling
-from jfed._running import is_running
 from jfed.core import Tree
 
 _results: weakref.WeakValueDictionary[int, jax.core.Tracer] = weakref.WeakValueDictionary()

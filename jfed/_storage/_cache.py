@@ -13,7 +13,7 @@ import tempfile
 import zlib
 from pathlib import Path
 
-from jfed import _machine
+from jfed._host import _machine
 
 _MEGABYTES = 1000
 _CHECKSUM = hashlib.sha256().digest_size

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed._storage import _formats
 from jfed._training import _chacha20
 from jfed.core import Tree

@@ -14,7 +14,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _marks, _sizes, _tracing, messages
+from jfed import messages
+from jfed._base import _marks, _sizes, _tracing
+from jfed._host import _machine
 from jfed._storage import _files, _formats
 from jfed.core import ClientWork, Shared, Tree
 

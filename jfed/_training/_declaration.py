@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _validate
+from jfed._base import _marks, _validate
 from jfed._jax import transfers
 from jfed._training import _keys
 from jfed._user_code import _variables

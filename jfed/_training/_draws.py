@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise
+from jfed._base import _noise
 from jfed._training import _callers, _keys
 from jfed.core import Tree
 

@@ -15,7 +15,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
-from jfed import _marks
+from jfed._base import _marks
 
 
 class Event(NamedTuple):

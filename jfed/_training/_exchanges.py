@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Cohort, Traffic, Tree
 
 

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
-from jfed import _marks, _tracing
+from jfed._base import _marks, _tracing
 from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
 from jfed._training import _draws

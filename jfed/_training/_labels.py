@@ -16,8 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import tree
+from jfed._base._validate import BATCH, EXAMPLES, is_concrete, takes
 from jfed._programs import _nan
-from jfed._validate import BATCH, EXAMPLES, is_concrete, takes
 
 PADDING = -1
 NO_LABEL = -100

@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, messages
+from jfed import messages
+from jfed._base import _marks, _validate
 from jfed._training import _declaration, _keys, _optimizer, _summands
 from jfed._training._declaration import Declaration
 from jfed.core import Algorithm, Population, Sampler, Summation

@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _axis, _reverse, _validate, messages, tree
+from jfed import _reverse, messages, tree
+from jfed._base import _axis, _validate
 from jfed._training import _callers, _draws, _effects, _keys
 from jfed.core import Tree
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks
+from jfed._base import _marks
 from jfed.core import Summation, Tree
 
 _WORD = 32

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _tracing
+from jfed._base import _tracing
 
 _sizes = contextvars.ContextVar[Callable[[], Any]]("sizes", default=lambda: 1)
 _relied_on = set[int]()  # the batch sizes of such losses so far

@@ -19,8 +19,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _torch, _validate
-from jfed._records import Record
+from jfed._base import _origins, _validate
+from jfed._base._records import Record
+from jfed._host import _torch
 from jfed._user_code import _variables
 
 Values = tuple[tuple[str, Hashable], ...]

@@ -4,7 +4,7 @@ from typing import Any
 
 import jax
 
-from jfed import _validate
+from jfed._base import _validate
 
 
 class NeedsValue(jax.errors.JAXTypeError, _validate.RefusedCode):

@@ -23,8 +23,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, _origins
-from jfed._records import Record
+from jfed._base import _marks, _origins
+from jfed._base._records import Record
 
 LIBRARIES = ("jfed", "jax", "optax", "flax")
 _OF_PYTHON = Path(sysconfig.get_path("stdlib"))

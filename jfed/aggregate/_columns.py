@@ -16,8 +16,10 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _xla_cpu, tree
+from jfed import tree
+from jfed._base import _axis
 from jfed._cpu import _kernels
+from jfed._host import _xla_cpu
 from jfed.core import Tree
 
 LARGE = 2**20  # numbers in a stack; a smaller one stays in the cache, and is not worth building the kernels

@@ -9,7 +9,8 @@ Notation: C slots, m clients present.
 import jax
 import jax.numpy as jnp
 
-from jfed import _axis, tree
+from jfed import tree
+from jfed._base import _axis
 from jfed.aggregate._columns import Operation, apply
 from jfed.aggregate._rows import origin
 from jfed.core import Tree

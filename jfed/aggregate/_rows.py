@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _reverse, _validate
+from jfed import _reverse
+from jfed._base import _marks, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.aggregate._columns import Operation, apply

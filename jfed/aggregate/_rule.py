@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _reverse, _validate, tree
+from jfed import _reverse, tree
+from jfed._base import _validate
 from jfed._training import _draws, _keys
 from jfed.aggregate._rows import Traits, check_stack, slots, tell_left_out, with_traits
 from jfed.aggregate.coordinates import median

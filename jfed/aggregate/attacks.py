@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _reverse, _validate, tree
+from jfed import _reverse, tree
+from jfed._base import _origins, _validate
 from jfed._training import _draws
 from jfed.aggregate._rows import (
     alike,

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed.aggregate._rows import Traits, alike, combine, norms, shares, sum_of_signs
 from jfed.aggregate._rule import Decision, Round, check_count, clipping_factors, median_of, robust, with_noise
 from jfed.core import Tree

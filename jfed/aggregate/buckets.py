@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed._training import _draws, _keys
 from jfed.aggregate._rows import check_stack, mixed, shares, slots, telling_of_members, traits, with_traits
 from jfed.core import Tree

@@ -18,8 +18,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, _validate
-from jfed._xla_cpu import on_cpu
+from jfed._base import _origins, _validate
+from jfed._host._xla_cpu import on_cpu
 from jfed.aggregate._columns import Operation, apply
 from jfed.aggregate._rows import slots, stateless
 from jfed.core import Tree

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._training import _optimizer
 from jfed.aggregate._rows import malicious_among, slots, traits, with_traits
 from jfed.core import Tree

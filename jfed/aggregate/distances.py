@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _axis, _origins, _reverse, _validate, tree
+from jfed import _reverse, tree
+from jfed._base import _axis, _origins, _validate
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import (
     Filtered,

@@ -10,7 +10,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _axis, _machine, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _axis, _origins, _validate
+from jfed._host import _machine
 from jfed._user_code._values import has_value
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, alike, combine, inner_products

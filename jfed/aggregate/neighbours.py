@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, check_stack, mixed, slots, telling_of_members, traits, with_traits
 from jfed.aggregate._rule import lowest

@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _reverse, tree
+from jfed import _reverse, tree
+from jfed._base import _origins
 from jfed._training import _keys
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import alike, combine, distances, inner_products

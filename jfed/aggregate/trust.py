@@ -9,7 +9,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _axis, _machine, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _axis, _origins, _validate
+from jfed._host import _machine
 from jfed.aggregate import _pairs
 from jfed.aggregate._rows import Traits, combine, norms, products_and_norms, shares
 from jfed.aggregate._rule import Decision, Round, check_like_model, clipping_factors, robust

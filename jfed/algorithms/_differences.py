@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import jax
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._jax import bodies
 from jfed._programs import _inventory
 from jfed.core import Tree

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, statistics, tree
+from jfed import statistics, tree
+from jfed._base import _validate
 from jfed._programs import _nan
 from jfed._training import _keys
 from jfed.availability.stragglers import only

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, statistics, tree
+from jfed import statistics, tree
+from jfed._base import _validate
 from jfed._programs import _nan
 from jfed._training import _declaration, _optimizer
 from jfed._training._declaration import wrapped

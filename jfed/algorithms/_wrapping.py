@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _declaration
 from jfed.core import Algorithm
 

@@ -23,7 +23,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed._training import _optimizer
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork, Tree

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import Message, wrapped
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._round.client import ReadByServer

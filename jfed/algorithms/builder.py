@@ -24,8 +24,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _offload, _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._cpu import _cores
+from jfed._storage import _offload
 from jfed._training import _keys
 from jfed._training._declaration import MODEL, UPDATE, Round, wrapped
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 import optax
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import personalised, remade
 from jfed.core import Algorithm, ClientWork, Tree

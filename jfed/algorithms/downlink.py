@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _tangents, _validate, compress, tree
+from jfed import compress, tree
+from jfed._base import _tangents, _validate
 from jfed._programs import _nan
 from jfed._training import _declaration, _exchanges, _keys, _needs
 from jfed.algorithms._declaring import declared

@@ -5,7 +5,8 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.algorithms.fedbuff import EXPONENTIAL, asynchronous
 from jfed.availability import Duration
 from jfed.core import Algorithm, ClientWork

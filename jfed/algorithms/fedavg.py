@@ -2,7 +2,8 @@
 
 import optax
 
-from jfed import _validate, declare, local
+from jfed import declare, local
+from jfed._base import _validate
 from jfed._training import _optimizer
 from jfed.algorithms._work import specialised
 from jfed.core import Algorithm, ClientWork

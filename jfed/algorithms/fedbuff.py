@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, availability, declare, messages, tree
+from jfed import availability, declare, messages, tree
+from jfed._base import _marks, _validate
 from jfed._distributed import _varying
 from jfed._training import _clock, _declaration, _keys, _optimizer
 from jfed._training._summands import protection_of

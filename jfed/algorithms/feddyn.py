@@ -14,7 +14,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _offload, _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
+from jfed._storage import _offload
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._round.client import TrackedByServer
 from jfed.algorithms._round.round import FederatedState

@@ -16,7 +16,8 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jfed import _marks, _validate, declare, statistics
+from jfed import declare, statistics
+from jfed._base import _marks, _validate
 from jfed._cpu import _cores
 from jfed._training import _declaration, _optimizer
 from jfed.aggregate._rows import traits

@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._declaration import MODEL, UPDATE, wrapped

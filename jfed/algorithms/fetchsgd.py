@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, local, tree
+from jfed import declare, local, tree
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 from jfed.algorithms._work import specialised
 from jfed.compress import count_sketch, fetch_sgd, over_tree, undecoded

@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import wrapped
 from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import Client, Server, Share, build

@@ -19,8 +19,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _torch, _validate
+from jfed._base import _marks, _validate
 from jfed._distributed import _processes
+from jfed._host import _torch
 from jfed._programs import _fixed
 from jfed._storage import _snapshots
 from jfed._storage._snapshots import Snapshot

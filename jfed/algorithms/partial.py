@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _marks, _validate
 from jfed.algorithms._work import remade, seen_as, specialised
 from jfed.algorithms.federated import FederatedState
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree

@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import UPDATE
 from jfed._training._influence import handles_noise
 from jfed.algorithms._declaring import declared

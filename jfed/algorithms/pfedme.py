@@ -11,7 +11,8 @@ Notation of the paper: w local version of the global model, theta personal model
 import jax
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import UPDATE
 from jfed._training._influence import handles_noise
 from jfed.algorithms._declaring import declared

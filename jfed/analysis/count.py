@@ -29,7 +29,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.analysis import _hlo, _jaxpr, _rounds, _stablehlo
 from jfed.analysis._jaxpr import Sent
 from jfed.core import Tree

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.analysis.count import Counted
 
 

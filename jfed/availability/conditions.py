@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _sizes, _validate
+from jfed._base import _origins, _sizes, _validate
 from jfed._training import _keys
 from jfed.core import Cohort, Drawn, Population, Sampler, make_cohort
 

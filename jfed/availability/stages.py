@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Population
 
 _NEVER = np.iinfo(np.int32).max

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _sizes, _validate
+from jfed._base import _marks, _origins, _sizes, _validate
 from jfed._training import _declaration, _exchanges, _keys, _undeclared
 from jfed.availability.conditions import check_each, of_client
 from jfed.core import Algorithm, Cohort, Drawn, Population, Sampler, Traffic, Tree

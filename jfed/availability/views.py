@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins
+from jfed._base import _marks, _origins
 from jfed.availability.conditions import check_each
 from jfed.core import Cohort, Population, Sampler
 

@@ -19,7 +19,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _machine, _validate, tree
+from jfed import tree
+from jfed._base import _axis, _validate
+from jfed._host import _machine
 from jfed._jax import unread
 from jfed._programs import _memory
 from jfed.clients import _modelled_time

@@ -2,7 +2,9 @@
 
 import jax
 
-from jfed import _machine, _validate, tree
+from jfed import tree
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._training import _choices
 from jfed.clients import _accelerators, _modelled_time, _shared_weights
 from jfed.clients._modelled_time import Schedule

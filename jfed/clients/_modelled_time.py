@@ -19,8 +19,10 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import ArrayLike
 
-from jfed import _hardware, _sizes, tree
+from jfed import tree
+from jfed._base import _sizes
 from jfed._gpu import convolutions
+from jfed._host import _hardware
 from jfed._programs import _launches
 from jfed.core import ClientWork, Cohort, Tree
 

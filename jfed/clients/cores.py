@@ -11,9 +11,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _machine, _origins, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _origins, _validate
 from jfed._cpu import _cores
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed.clients._choice import schedules, suitable
 from jfed.clients.lanes import lanes, map_of
 from jfed.clients.sharded import assign

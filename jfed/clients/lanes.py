@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis, _machine, _origins, _reverse, _validate, tree
+from jfed import _reverse, tree
+from jfed._base import _axis, _origins, _validate
 from jfed._distributed import _varying
+from jfed._host import _machine
 from jfed._jax import compatibility
 from jfed.clients import _accelerators, _modelled_time, _shared_weights
 from jfed.clients._choice import schedules, suitable

@@ -20,8 +20,9 @@ from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _origins, tree
 from jfed import mesh as meshes
+from jfed import tree
+from jfed._base import _origins
 from jfed._distributed import _closures, _explicit, _processes
 from jfed._programs import _nan
 from jfed.core import ClientMap, ClientWork, Cohort, Tree

@@ -10,8 +10,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _display, _machine, _validate
+from jfed import _cpu
+from jfed._base import _validate
 from jfed._gpu import compiler
+from jfed._host import _display, _machine
 from jfed.clients._choice import WIDTHS, suitable
 from jfed.clients._modelled_time import ends_in_lanes
 from jfed.clients.lanes import lanes, over_lanes

@@ -22,8 +22,9 @@ import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr, Literal
 
-from jfed import _machine, _marks
-from jfed._axis import cut, on_devices, shifted, uncut, vary
+from jfed._base import _marks
+from jfed._base._axis import cut, on_devices, shifted, uncut, vary
+from jfed._host import _machine
 from jfed.collectives import ring
 from jfed.collectives._call import Axis
 from jfed.compress._wire import moved

@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _marks, _validate
-from jfed._axis import joined, names_of, vary
+from jfed._base import _marks, _validate
+from jfed._base._axis import joined, names_of, vary
 from jfed._distributed import _explicit, _virtual
 from jfed.core import Tree
 

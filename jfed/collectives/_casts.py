@@ -10,9 +10,9 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _tangents
 from jfed import tree as trees
-from jfed._axis import cut, joined, permute, uncut
+from jfed._base import _tangents
+from jfed._base._axis import cut, joined, permute, uncut
 from jfed.collectives import ring
 from jfed.collectives._call import Axis, over_vectors
 from jfed.compress._wire import moved

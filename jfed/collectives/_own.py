@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _marks, _validate
+from jfed._base import _marks, _validate
 from jfed.collectives import _trial
 from jfed.collectives._call import Axis, on_any_axes, over_vectors
 from jfed.core import Tree

@@ -15,7 +15,9 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _machine, _validate, mesh
+from jfed import mesh
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.collectives._call import Axis
 
 _MOST_WORKERS = 128  # the trial takes n^3 numbers, and compiles every hop

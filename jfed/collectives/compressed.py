@@ -32,9 +32,9 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _marks, _tangents
 from jfed import tree as trees
-from jfed._axis import as_varying, cut, has_types, joined, names_of, others_than, permute, uncut, varying_axes
+from jfed._base import _marks, _tangents
+from jfed._base._axis import as_varying, cut, has_types, joined, names_of, others_than, permute, uncut, varying_axes
 from jfed._training import _optimizer
 from jfed.collectives import _buckets
 from jfed.collectives._call import countable, on_any_axes

@@ -11,7 +11,7 @@ import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.collectives import butterfly, direct, ring
 from jfed.collectives._call import divisor
 

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import among, cut, joined, permute, uncut, vary
+from jfed._base._axis import among, cut, joined, permute, uncut, vary
 from jfed.collectives._call import Axis, Send, collective, over_vectors
 from jfed.collectives.ring import plainly, rows_of, whole_ring
 from jfed.core import Tree

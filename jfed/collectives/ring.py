@@ -26,7 +26,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import cut, joined, permute, uncut, vary
+from jfed._base._axis import cut, joined, permute, uncut, vary
 from jfed.collectives._call import Axis, Send, collective, divisor, over_vectors
 from jfed.core import Tree
 

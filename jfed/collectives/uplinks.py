@@ -21,8 +21,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _marks, _tangents
-from jfed._axis import permute, small
+from jfed._base import _marks, _tangents
+from jfed._base._axis import permute, small
 from jfed._distributed._varying import as_invariant
 from jfed._training import _optimizer
 from jfed.collectives import _buckets, _casts, _own, butterfly, direct, invariant, ring

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 from jfed.compress import _select
 from jfed.compress._encoded import Bound, Decoder, Encoded

@@ -17,7 +17,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _axis, _noise
+from jfed._base import _axis, _noise
 from jfed.compress import _groups
 
 _SURE = 32  # a sum S from which independent draws, which all fail with less than exp(-S), stay as they are

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
-from jfed import _tangents, _validate
+from jfed._base import _tangents, _validate
 from jfed._jax import compatibility
 from jfed.compress._encoded import IF_TAKEN_APART, Encoded, is_encoded, nodes
 from jfed.core import Tree

@@ -17,7 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._training import _draws, _optimizer
 from jfed._user_code._values import has_value
 from jfed.compress import _groups, _select, _sharded, _slots

@@ -20,7 +20,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _machine, _noise
+from jfed._base import _noise
+from jfed._host import _machine
 
 _FEW = 2**13  # least size of the sample that gives the bounds
 _MANY = 2**16  # size of an array from which on a sample is faster

@@ -17,8 +17,8 @@ import jax
 import optax
 from jax.sharding import PartitionSpec
 
-from jfed import _marks, _validate
 from jfed import mesh as meshes
+from jfed._base import _marks, _validate
 from jfed._distributed import _explicit
 from jfed.compress import _groups, _rounding
 from jfed.compress._encoded import Encoded, is_encoded, nodes

@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _noise, _tangents
-from jfed._axis import as_bits, cut, differing, from_bits, joined, small, uncut
+from jfed._base import _noise, _tangents
+from jfed._base._axis import as_bits, cut, differing, from_bits, joined, small, uncut
 from jfed.compress import _rounding
 from jfed.compress.message import decode
 from jfed.core import Tree

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise, _origins, _validate
+from jfed._base import _noise, _origins, _validate
 from jfed._user_code._values import has_value
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, Source, decode, operator, over_tree

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise, _origins, _validate, shuffle
+from jfed import shuffle
+from jfed._base import _noise, _origins, _validate
 from jfed._training import _optimizer
 from jfed.compress import _few, _never_empty, _scheduled
 from jfed.compress._encoded import Bound

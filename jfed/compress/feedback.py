@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise

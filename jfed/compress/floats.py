@@ -10,7 +10,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _machine, _origins
+from jfed._base import _origins
+from jfed._host import _machine
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per

@@ -24,8 +24,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _noise, _origins
 from jfed import tree as _tree
+from jfed._base import _noise, _origins
+from jfed._host import _machine
 from jfed._training import _draws, _keys
 from jfed.compress import _rounding, _sharded, seeds
 from jfed.compress._encoded import Bound, Decoder, Encoded, is_encoded, nodes

@@ -19,8 +19,9 @@ import optax
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _origins, _tangents, _validate, tree
-from jfed._axis import cut, differing, names_of, typed_like, varying_axes
+from jfed import tree
+from jfed._base import _origins, _tangents, _validate
+from jfed._base._axis import cut, differing, names_of, typed_like, varying_axes
 from jfed._distributed import _explicit
 from jfed.compress import _scheduled, _sharded
 from jfed.compress._wire import own_key, two_shots

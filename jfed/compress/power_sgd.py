@@ -14,7 +14,8 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _origins, _tangents, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _origins, _tangents, _validate
 from jfed.compress import _sharded
 from jfed.compress.message import Decoder, Encoded, decode
 from jfed.core import Tree

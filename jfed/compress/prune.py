@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import optax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _axis, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _axis, _origins, _validate
 from jfed._training import _optimizer
 from jfed._user_code._values import has_value
 from jfed.compress import _select, _sharded

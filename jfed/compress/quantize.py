@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, _tangents, _validate
+from jfed._base import _origins, _tangents, _validate
 from jfed.compress import _groups, _never_empty, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _noise, _origins, _validate
+from jfed._base import _noise, _origins, _validate
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress.message import Decoder, Encoded, Source, operator

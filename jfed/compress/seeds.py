@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from jfed import _noise, _origins, messages
+from jfed import messages
+from jfed._base import _noise, _origins
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 

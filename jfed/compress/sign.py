@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _tangents
+from jfed._base import _origins, _tangents
 from jfed.compress import _groups, _sharded
 from jfed.compress._encoded import Bound
 from jfed.compress._groups import Per

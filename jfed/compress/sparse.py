@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _noise, _origins, _validate, shuffle
+from jfed import shuffle
+from jfed._base import _noise, _origins, _validate
 from jfed._user_code._values import has_value
 from jfed.compress import _few, _groups, _never_empty, _scheduled, _select, _sharded, _slots
 from jfed.compress._encoded import Bound

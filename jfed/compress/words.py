@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import optax
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._training import _optimizer
 from jfed.compress.count_sketch import count_sketch
 from jfed.compress.drawn import by_round_key, perm_k, rand_k

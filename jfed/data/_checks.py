@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _labels, _linked
 from jfed._user_code._values import has_value
 from jfed.core import Population, Tree

@@ -13,7 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from typing import Any
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.data._tables import _cells, _names
 

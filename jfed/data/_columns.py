@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training._labels import is_gap
 from jfed.core import Population
 from jfed.data._checks import as_array, native, unmasked

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 
 Loaded = TypeVar("Loaded")

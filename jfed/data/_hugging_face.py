@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, _torch
+from jfed._host import _machine, _torch
 from jfed._storage import _files
 from jfed.data._tables import _libraries
 from jfed.data.download import with_progress

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _torch, _validate
+from jfed._base import _validate
+from jfed._host import _torch
 
 _FORMS = "Give an array with the client id of each row, or a list or dict with the row indices of each client."
 

@@ -21,7 +21,8 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from jfed import _origins, _validate, messages
+from jfed import messages
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.data import _looks, _parts
 from jfed.data._checks import leaf_named, numpy_generator

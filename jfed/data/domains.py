@@ -3,7 +3,7 @@
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data import changes, sets
 from jfed.data.images import Images
 from jfed.data.population import by_owner

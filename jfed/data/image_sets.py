@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data import _checks, _copies, federated
 from jfed.data import download as _download

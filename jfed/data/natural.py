@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Population
 from jfed.data import partition, sets
 from jfed.data.population import by_owner, from_clients

@@ -19,7 +19,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.data import _dirichlet, _label_owners
 from jfed.data._checks import as_array, native, numpy_generator, unmasked

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import download

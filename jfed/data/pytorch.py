@@ -7,7 +7,8 @@ import jax
 import numpy as np
 from PIL import Image
 
-from jfed import _machine, _torch, messages, tree
+from jfed import messages, tree
+from jfed._host import _machine, _torch
 from jfed.core import Population, Tree
 from jfed.data.download import with_progress
 from jfed.data.population import population

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed._training import _labels
 from jfed.core import Population

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from jfed import _machine, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.core import Population, Tree
 from jfed.data import _parts
 from jfed.data._checks import leaf_named

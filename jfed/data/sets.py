@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data import _copies
 from jfed.data import download as _download
 from jfed.data._images import _caches

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Population
 from jfed.data._checks import check_labels_of, leaf_named, numpy_generator
 from jfed.data.population import owner

@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Population, Tree
 from jfed.data._checks import leaf_at, numpy_generator, owned_rows
 from jfed.data.partition import _classes

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _display
+from jfed._host import _display
 from jfed.core import Population
 from jfed.data._checks import check_labels_of, leaf_named, owned_rows
 

@@ -15,7 +15,9 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from jfed import _machine, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data import _copies
 from jfed.data import download as _download

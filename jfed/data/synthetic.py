@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Population, Tree
 from jfed.data._checks import numpy_generator
 from jfed.data.population import from_clients, population

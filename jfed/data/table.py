@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _machine, messages
+from jfed import messages
+from jfed._base._validate import listed, shown
+from jfed._host import _machine
 from jfed._storage import _files, _formats
 from jfed._training import _columns
 from jfed._training._labels import NO_LABEL
-from jfed._validate import listed, shown
 from jfed.data import _classes
 from jfed.data._tables import _cells, _frames, _limits, _names, _spellings
 

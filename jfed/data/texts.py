@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed._training import _labels
 from jfed.core import Tree

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _hub, _machine, _validate
+from jfed._base import _validate
+from jfed._host import _hub, _machine
 from jfed.core import Tree
 from jfed.data._texts import _answers, _pipelines
 from jfed.data._texts._templates import ChatTemplate, FunctionTemplate, Messages, Tools, read_template

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.core import Population
 from jfed.data import _unspaced, natural
 from jfed.data._parts import rows_of

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _marks, _origins
-from jfed._records import Record
+from jfed._base import _marks, _origins
+from jfed._base._records import Record
 from jfed._training._declaration import Call, Made
 from jfed._user_code._variables import closure_of, package_of
 from jfed.core import ClientWork

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training._declaration import Covered, Made, noise_of
 from jfed._training._exchanges import Limits
 from jfed.core import ClientWork

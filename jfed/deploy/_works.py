@@ -14,9 +14,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _machine, _marks, clients, messages
-from jfed._axis import as_bits, from_bits
+from jfed import clients, messages
+from jfed._base import _marks
+from jfed._base._axis import as_bits, from_bits
 from jfed._cpu import _cores
+from jfed._host import _machine
 from jfed._jax.equality.content import summary
 from jfed._programs import _fixed, _frozen
 from jfed._training import _chacha20, _declaration, _keys, _optimizer

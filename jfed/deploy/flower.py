@@ -35,7 +35,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.deploy import _works, processes
 from jfed.deploy.node import Node, Request, tell

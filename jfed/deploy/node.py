@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _validate, clients, messages
+from jfed import _cpu, clients, messages
+from jfed._base import _validate
 from jfed._distributed._transport import most_bytes
 from jfed._gpu import compiler
 from jfed._programs import _frozen

@@ -17,7 +17,7 @@ from typing import NoReturn
 
 import filelock
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._distributed import _frames, _tls, _transport
 from jfed._storage import _files
 from jfed.deploy import _masking, _memory, _wire

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _tangents, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _tangents, _validate
 from jfed._cpu import _cores
 from jfed._training import _columns, _secrets
 from jfed.algorithms._builder._down import delivered

@@ -9,7 +9,8 @@ p(w) is the unigram with one added to each count, which also serves after a word
 
 import numpy as np
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.core import Algorithm, Population, Tree
 from jfed.data._parts import rows_of
 from jfed.models.next_words import _SPECIAL, _SUGGESTIONS

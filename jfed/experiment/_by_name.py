@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _marks, declare, local
+from jfed import declare, local
+from jfed._base import _marks
 from jfed._user_code import _variables
 from jfed.experiment import options
 

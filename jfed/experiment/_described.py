@@ -22,9 +22,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _unread, models
+from jfed import models
+from jfed._base import _marks, _origins, _unread
+from jfed._base._records import Record
 from jfed._jax.equality import arrays
-from jfed._records import Record
 from jfed._training._linked import InGraph
 from jfed._user_code._variables import LIBRARIES, closure_of, is_public, is_users, package_of
 from jfed.core import Population, Tree

@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from jfed import _stopwatch, _validate, messages, report
+from jfed import messages, report
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _stopwatch
 from jfed._storage import _cache, _files
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values

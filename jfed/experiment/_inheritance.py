@@ -10,7 +10,8 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from jfed import _marks, declare
+from jfed import declare
+from jfed._base import _marks
 from jfed._training import _declaration
 from jfed._training._declaration import Call
 from jfed.core import Algorithm

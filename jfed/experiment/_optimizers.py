@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.core import Tree
 
 

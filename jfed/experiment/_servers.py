@@ -7,7 +7,7 @@ from typing import Any
 
 import optax
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _optimizer
 from jfed.algorithms import adaptive
 

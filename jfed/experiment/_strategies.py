@@ -17,9 +17,11 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _machine, _validate, availability, collectives, declare, parallel, tree
+from jfed import availability, collectives, declare, parallel, tree
 from jfed import mesh as meshes
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._training._declaration import Declaration, marked
 from jfed.core import Algorithm, Tree
 from jfed.experiment._local_strategies import (

@@ -6,7 +6,8 @@ Split networks are those of Vepakomma et al. 2018 (arXiv:1812.00564); `jfed.vert
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, algorithms, declare, shuffle
+from jfed import algorithms, declare, shuffle
+from jfed._base import _marks
 from jfed._training._declaration import Message, Round
 from jfed.algorithms._declaring import declared
 from jfed.core import Algorithm, ClientMap, ClientWork

@@ -13,8 +13,10 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _machine, _validate, parallel
 from jfed import mesh as meshes
+from jfed import parallel
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.collectives import _own
 from jfed.core import Tree
 from jfed.local._accumulation import dividing

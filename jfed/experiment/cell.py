@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, privacy, tree
+from jfed import declare, privacy, tree
+from jfed._base import _validate
 from jfed._jax.programs import is_compiling
 from jfed._programs import _fixed
 from jfed._training import _declaration

@@ -10,7 +10,9 @@ from typing import Annotated, Any
 
 import tyro
 
-from jfed import _stopwatch, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _stopwatch
 from jfed._storage import _files
 from jfed.experiment import _by_name, _experiments, _help, _joining, _listing, _parser, registry, script
 from jfed.experiment._by_name import Values

@@ -16,8 +16,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from jfed import _interrupts, _machine, _stopwatch, _tracing, _validate, messages, report
+from jfed import messages, report
+from jfed._base import _tracing, _validate
 from jfed._distributed import _processes
+from jfed._host import _interrupts, _machine, _stopwatch
 from jfed._programs import _executables
 from jfed._storage import _files
 from jfed._training import _choices

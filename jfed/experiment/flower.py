@@ -15,7 +15,7 @@ The `--node-config` of each SuperNode has the options of `jfed site`: `config` a
 
 from typing import Any
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed.deploy import flower
 from jfed.experiment._study import command
 from jfed.experiment._study.site import Site

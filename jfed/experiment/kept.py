@@ -22,10 +22,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, _unread, _validate, declare, report, tree
+from jfed import declare, report, tree
+from jfed._base import _unread, _validate
 from jfed._jax.equality.arrays import fetched
 from jfed._programs import _executables
-from jfed._storage import _files, _snapshots
+from jfed._storage import _files, _offload, _snapshots
 from jfed.core import Population, Tree
 from jfed.experiment._protections.facts import SEEDED
 from jfed.experiment._workloads import choice

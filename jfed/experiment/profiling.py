@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _display, _marks, clients, models
+from jfed import clients, models
+from jfed._base import _marks
+from jfed._host import _display
 from jfed.core import ClientMap, ClientWork, Cohort, Tree
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values

@@ -15,7 +15,7 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data import augment
 from jfed.experiment import _by_name
 

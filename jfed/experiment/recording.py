@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _sizes, _validate, checkpoint, ledger, mesh, messages, plot, report
+from jfed import checkpoint, ledger, mesh, messages, plot, report
+from jfed._base import _sizes, _validate
 from jfed._distributed import _processes
 from jfed._storage import _files, migrate
 from jfed._training import _chacha20, _choices

@@ -9,7 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _display, _torch, _validate, models, run, statistics, tree
+from jfed import models, run, statistics, tree
+from jfed._base import _validate
+from jfed._host import _display, _torch
 from jfed.core import Tree
 from jfed.experiment import options as _options
 from jfed.experiment.cell import Cell, initial

@@ -20,8 +20,10 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 
-from jfed import _machine, _validate, clients, mesh, messages, report
+from jfed import clients, mesh, messages, report
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._storage import _cache, _files, migrate
 from jfed.clients.cores import by_default
 from jfed.core import ClientMap

@@ -21,9 +21,11 @@ import numpy as np
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jfed import _display, _interrupts, _machine, _validate, report
+from jfed import report
+from jfed._base import _validate
 from jfed._distributed import _processes
 from jfed._gpu import compiler
+from jfed._host import _display, _interrupts, _machine
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.mesh import devices_along, shard_map
 from jfed.report._cells import final_rows

@@ -15,8 +15,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _hardware, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _hardware
 from jfed._programs._inventory import multiplications_within
 from jfed.models.parts import Part, published
 from jfed.models.published import _quantised

@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._training import _clock, _keys, _optimizer
 from jfed.availability import Duration

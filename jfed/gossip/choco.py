@@ -17,7 +17,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, compress, declare, tree
+from jfed import compress, declare, tree
+from jfed._base import _validate
 from jfed._training import _keys, _optimizer
 from jfed.compress import _rounding
 from jfed.compress.drawn import sender_for

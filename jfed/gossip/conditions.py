@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _noise, _origins, _validate
+from jfed._base import _noise, _origins, _validate
 from jfed.availability.stragglers import only
 from jfed.core import Cohort, Population, Sampler
 

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _reverse, _validate, declare, statistics, tree
+from jfed import _reverse, declare, statistics, tree
+from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._programs import _nan

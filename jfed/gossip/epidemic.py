@@ -11,7 +11,8 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip import mix
 from jfed.gossip.decentralised import adapt_then_mix, with_options

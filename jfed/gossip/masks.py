@@ -24,7 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _noise, _origins, _tangents, _validate
+from jfed._base import _axis, _noise, _origins, _tangents, _validate
 from jfed.core import Tree
 from jfed.gossip import mix
 from jfed.gossip.mix.weights import senders

@@ -14,7 +14,8 @@ Notation of the paper: W the mixing matrix, x a peer's model, m its momentum buf
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.core import Algorithm, ClientWork
 from jfed.gossip.decentralised import with_options
 from jfed.gossip.topology import graph

@@ -23,7 +23,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed._training import _keys
 from jfed.aggregate import Attack as ClientAttack
 from jfed.aggregate._rows import traits

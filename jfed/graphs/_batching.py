@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _axis, _reverse, tree
+from jfed import _reverse, tree
+from jfed._base import _axis
 from jfed._cpu._kernels import sparse
 from jfed._training._linked import InGraph
 from jfed.core import Tree

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.graphs import layers
 from jfed.graphs.block import Block

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate, data
+from jfed import data
+from jfed._base import _validate
 from jfed._training._linked import InGraph, are_nodes, is_in_graph
 from jfed.core import Population, Tree
 from jfed.graphs._store import Store

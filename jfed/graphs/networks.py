@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _origins, _tracing, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _tracing, _validate
 from jfed._training._linked import InGraph
 from jfed.core import Tree
 from jfed.graphs import _batching

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _display, _validate, data, messages
+from jfed import data, messages
+from jfed._base import _validate
+from jfed._host import _display
 from jfed.data._checks import numpy_generator
 from jfed.graphs._store import adjacency
 from jfed.graphs.graph import Graph

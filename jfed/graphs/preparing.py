@@ -7,7 +7,7 @@ import jax
 import numpy as np
 import scipy
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data._checks import numpy_generator
 from jfed.data._parts import ranks
 from jfed.graphs._store import adjacency

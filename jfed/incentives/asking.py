@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _validate, tree
+from jfed import _cpu, tree
+from jfed._base import _validate
 from jfed._gpu import compiler
 from jfed._training import _labels
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort

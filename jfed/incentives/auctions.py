@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _sizes, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _sizes, _validate
 from jfed._training._declaration import wrapped
 from jfed.availability.stragglers import only, present
 from jfed.core import Algorithm, Cohort, Drawn, Sampler, Tree

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed.aggregate._rows import combine, shares, slots
 from jfed.core import Tree
 from jfed.incentives.shapley import coalitions, shapley

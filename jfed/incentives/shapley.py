@@ -17,7 +17,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _validate
+from jfed import _cpu
+from jfed._base import _validate
 from jfed._gpu import compiler
 from jfed.availability.stragglers import only
 from jfed.core import Cohort, Population, Sampler, Tree

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate
+from jfed._base import _marks, _validate
 from jfed.core import Tree
 
 

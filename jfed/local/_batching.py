@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, shuffle
+from jfed import shuffle
+from jfed._base import _validate
 from jfed.core import Cohort, Shared, Tree
 from jfed.local.gradients import num_batches, places
 

@@ -6,8 +6,10 @@ Notation: E examples.
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _reverse, _validate
+from jfed import _reverse
+from jfed._base import _validate
 from jfed._distributed import _varying
+from jfed._host import _machine
 from jfed._jax import transfers
 from jfed._training import _whole_batches
 from jfed.core import ClientWork, Cohort, Shared, Tree

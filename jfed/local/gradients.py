@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _validate
 from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _stepping, _whole_batches

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate
+from jfed._base import _marks, _origins, _validate
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import num_batches
 

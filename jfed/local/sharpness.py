@@ -6,9 +6,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _validate
+from jfed._host._xla_cpu import sum_of_squares
 from jfed._training._influence import check_examples
-from jfed._xla_cpu import sum_of_squares
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local.gradients import Batch, Gradient, Sums, divisor
 

@@ -14,10 +14,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _origins, _validate, shuffle, statistics, tree
+from jfed import shuffle, statistics, tree
+from jfed._base import _marks, _origins, _validate
+from jfed._host._xla_cpu import after
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _linked, _optimizer, _whole_batches
-from jfed._xla_cpu import after
 from jfed.core import ClientWork, Cohort, Shared, Tree
 from jfed.local import _terms, poisson
 from jfed.local._batching import Batching, table_of

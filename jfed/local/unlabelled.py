@@ -20,7 +20,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.local.gradients import Loss
 from jfed.statistics import Running, measure

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 
-from jfed import _marks, _origins
+from jfed._base import _marks, _origins
 from jfed.metrics import formulas
 from jfed.metrics.predictions import Predictions
 

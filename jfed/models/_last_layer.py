@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed._distributed import _explicit
 from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed.core import Tree

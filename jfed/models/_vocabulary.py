@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed.core import Tree
 from jfed.models._rewrites._autocast import autocast
 from jfed.models.published._attention import capped

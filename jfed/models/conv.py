@@ -27,8 +27,10 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _cpu, _validate, _xla_cpu
+from jfed import _cpu
+from jfed._base import _axis, _validate
 from jfed._gpu import rewriting
+from jfed._host import _xla_cpu
 from jfed._jax import operations
 from jfed._jax.axes import by_letters
 from jfed.models import _conv_ways as ways

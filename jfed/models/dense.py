@@ -21,9 +21,9 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
+from jfed._host._xla_cpu import APPLIED, computed_once, placed_alike
 from jfed._jax import operations
 from jfed._jax.axes import by_letters
-from jfed._xla_cpu import APPLIED, computed_once, placed_alike
 
 FEW = 16  # rows; with more, registers cannot hold one number per row and the product is faster
 

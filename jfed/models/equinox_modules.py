@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
-from jfed import _machine, _origins, _reverse
+from jfed import _reverse
+from jfed._base import _origins
 from jfed._distributed import _varying
+from jfed._host import _machine
 from jfed._jax import bodies, operations, programs
 from jfed._jax.operations import Kind
 from jfed.core import Tree

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.models.interface import Model, member_at
 from jfed.models.parts import AnyModel, Part

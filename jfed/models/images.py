@@ -11,7 +11,7 @@ import math
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model, from_pair, with_head

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.models._inner import methods
 from jfed.models._inner.reading import Changes, Place, Program

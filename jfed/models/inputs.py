@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _validate
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models._inner import methods
 from jfed.models.interface import Model, as_model, head_path, with_head

@@ -24,11 +24,11 @@ from typing import Any, Self
 
 import jax
 
-from jfed import _marks, _origins
+from jfed._base import _marks, _origins
+from jfed._base._records import Record, fact
+from jfed._base._validate import takes
 from jfed._jax.equality.digest import compute_the_same
 from jfed._programs import _head
-from jfed._records import Record, fact
-from jfed._validate import takes
 from jfed.core import Tree
 from jfed.models._attention import of_jax
 from jfed.models._inner import methods

@@ -15,9 +15,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
+from jfed._host._xla_cpu import computed_once, on_cpu
 from jfed._training import _labels
-from jfed._xla_cpu import computed_once, on_cpu
 from jfed.core import Tree
 from jfed.models._inner import labels, methods
 from jfed.models.conv import in_a_model

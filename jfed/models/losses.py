@@ -16,10 +16,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _tracing
+from jfed._base import _marks, _origins, _tracing
+from jfed._base._validate import parts, takes
 from jfed._programs import _nan
 from jfed._training import _labels
-from jfed._validate import parts, takes
 from jfed.core import Tree
 from jfed.models import _last_layer, _vocabulary
 from jfed.models._attention import of_jax

@@ -7,7 +7,7 @@ from typing import cast
 
 import jax
 
-from jfed import _marks, _origins, _validate
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models._inner import labels, methods
 from jfed.models.inputs import normalises_itself, scales_bytes, standardised

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _marks, _origins, _reverse
+from jfed import _cpu, _reverse
+from jfed._base import _marks, _origins
 from jfed._programs import _head
 from jfed.core import Tree
 from jfed.models import _buffers

@@ -6,7 +6,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed._programs import _nan
 from jfed.core import Tree
 from jfed.models.losses import _loss, _per_example

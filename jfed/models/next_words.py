@@ -8,7 +8,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers as nn
 from jfed.models import losses, text

@@ -20,7 +20,8 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _origins, _unread, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _unread, _validate
 from jfed._distributed import _closures
 from jfed._programs._frozen import SCALE
 from jfed.core import Tree

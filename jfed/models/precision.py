@@ -8,7 +8,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _origins, _reverse, _validate
+from jfed import _reverse
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
 from jfed.models._inner import methods

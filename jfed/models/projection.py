@@ -5,7 +5,8 @@ Notation: D features of the body, P projected features, K classes.
 
 import jax
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.heads import dense_head

@@ -9,7 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _origins, _torch, messages
+from jfed import messages
+from jfed._base import _origins
+from jfed._host import _torch
 from jfed.core import Tree
 from jfed.models.interface import Model, as_model
 from jfed.models.losses import _loss

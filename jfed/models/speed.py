@@ -5,7 +5,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from jfed import _cpu, _marks
+from jfed import _cpu
+from jfed._base import _marks
 from jfed.core import Tree
 
 

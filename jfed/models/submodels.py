@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models.interface import Model, as_model
 

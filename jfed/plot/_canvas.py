@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
-from jfed import _display, messages
+from jfed import messages
 from jfed._distributed import _processes
+from jfed._host import _display
+from jfed._host._terminal import escape_controls
 from jfed._storage import _files
-from jfed._terminal import escape_controls
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -6,7 +6,7 @@ from typing import Any
 
 import matplotlib.figure
 
-from jfed._display import Bundle
+from jfed._host._display import Bundle
 
 _PIXELS, _WIDEST = 150, 900  # of a screen: for an inch of a figure, and for a whole one
 

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate, messages
-from jfed._terminal import human_number
+from jfed import messages
+from jfed._base import _validate
+from jfed._host._terminal import human_number
 from jfed.plot._canvas import GREY, INK, as_written, draw_band, path_is_optional, save, unit_in
 from jfed.plot._fitting import fitted_legend, size_of, wrap
 from jfed.plot._legible import PALETTE, nest_dots, set_ticks, show_hidden

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed._terminal import human_number
+from jfed._host._terminal import human_number
 from jfed.plot._canvas import (
     COLOURS,
     GREY,

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _tracing, _validate, tree
+from jfed import tree
+from jfed._base import _tracing, _validate
 from jfed._cpu import _cores
 from jfed._gpu import compiler
 from jfed._training import _declaration, _exchanges, _influence, _keys

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 
 Trigger = Callable[[jax.Array], jax.Array]
 """`x -> x`: stamps all inputs of a batch."""

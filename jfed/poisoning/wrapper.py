@@ -17,7 +17,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _validate
 from jfed._training import _keys
 from jfed.aggregate._rows import malicious_among
 from jfed.core import ClientWork, Cohort, Shared, Tampering, Tree

@@ -25,7 +25,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _machine, messages, tree
+from jfed import messages, tree
+from jfed._host import _machine
 from jfed._jax import bodies, dataflow, operations, passes, programs
 from jfed._programs import _factors, _memory
 from jfed._programs._factors import Term

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, tree
+from jfed import tree
+from jfed._base import _marks
 from jfed._jax import passes
 from jfed._programs import _dependence
 from jfed.core import Cohort, Shared, Tree

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _marks
+from jfed._base import _marks
 from jfed._programs import _dependence
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys

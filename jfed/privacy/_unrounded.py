@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _tangents, tree
+from jfed import tree
+from jfed._base import _marks, _tangents
 from jfed._training._summands import Carried, protection_of
 from jfed.core import Cohort, Shared, Summation, Tree
 

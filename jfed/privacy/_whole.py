@@ -20,7 +20,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _tangents, tree
+from jfed import tree
+from jfed._base import _marks, _tangents
 from jfed._training._summands import OnGrid, Parted, Protection, Static, in_shapes, is_on_grid, without_grid
 from jfed.core import Cohort, Shared, Summation, Tree
 from jfed.privacy import _norms

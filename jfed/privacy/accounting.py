@@ -17,7 +17,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._programs import _executables
 from jfed._storage import _cache
 from jfed.core import Sampler

@@ -20,8 +20,10 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed import _machine, _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._distributed import _varying
+from jfed._host import _machine
 from jfed.core import Tree
 
 

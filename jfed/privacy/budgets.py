@@ -7,7 +7,7 @@ Calibration, and the column and caption of a comparison, share dp-accounting's a
 
 from typing import Any, Literal, NamedTuple
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 
 _LOCAL_NORM = 0.3

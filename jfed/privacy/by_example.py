@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _validate
 from jfed._programs._probe import influence_each_other
 from jfed._training import _linked, _whole_batches
 from jfed._training._influence import with_noise

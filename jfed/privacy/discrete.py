@@ -20,7 +20,8 @@ import optax
 from jax import lax
 from jax.scipy.special import ndtri
 
-from jfed import _marks, _origins, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _validate
 from jfed._training import _keys
 from jfed._training._influence import with_noise
 from jfed._training._summands import OnGrid, Protection, Static, in_shapes, signed

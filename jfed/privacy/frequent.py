@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 
 _END = "\0"  # after the last letter of a word
 

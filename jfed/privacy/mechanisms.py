@@ -19,7 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _validate, sampling, shuffle
+from jfed import sampling, shuffle
+from jfed._base import _marks, _validate
 from jfed._training._declaration import Covered, Guarantee
 from jfed._training._influence import OwnNoise, label_of_noise
 from jfed._training._summands import Protection, protection_of

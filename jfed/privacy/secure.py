@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _noise, _origins, _validate, tree
-from jfed._checkpoints.additions import Addition
+from jfed import tree
+from jfed._base import _marks, _noise, _origins, _validate
+from jfed._storage._checkpoints.additions import Addition
 from jfed._training import _keys
 from jfed._training._summands import OnGrid, Protection, Static, Wide, is_on_grid, packed, signed, unpacked
 from jfed.core import Cohort, Precise, Shared, Summation, Tree

@@ -14,7 +14,8 @@ import numpy as np
 from jax import lax
 from jax.flatten_util import ravel_pytree
 
-from jfed import _marks, _origins, _tangents, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _origins, _tangents, _validate
 from jfed._jax import callbacks
 from jfed._training import _secrets
 from jfed._training._summands import Protection, protection_of

@@ -24,7 +24,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _machine, _origins, _tangents, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _tangents, _validate
+from jfed._host import _machine
 from jfed._training import _draws, _keys, _secrets
 from jfed._training._influence import OwnNoise, with_noise
 from jfed.core import Cohort, Shared, Summation, Tree

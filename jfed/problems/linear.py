@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _marks, _origins, _validate
+from jfed._base import _marks, _origins, _validate
 from jfed._cpu._kernels import sparse
+from jfed._host import _machine
 from jfed.core import Population, Tree
 from jfed.problems._terms import L2, LOGISTIC, SATURATING, SQUARES, Term
 from jfed.problems.problem import Constants, Problem, rows_of, weights_of

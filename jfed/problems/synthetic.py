@@ -5,7 +5,8 @@ Notation: N clients, D parameters.
 
 import numpy as np
 
-from jfed import _machine, _origins, _validate
+from jfed._base import _origins, _validate
+from jfed._host import _machine
 from jfed.core import Population
 from jfed.problems.linear import least_squares
 from jfed.problems.problem import Problem

@@ -10,7 +10,7 @@ process loses at most the last line. All JSON is strict: a NaN or infinite numbe
 name. With several processes only the first one writes.
 """
 
-from jfed._terminal import human_bytes, human_seconds, progress, table
+from jfed._host._terminal import human_bytes, human_seconds, progress, table
 from jfed.report._attacks import attack_table, by_defence, plot_durability
 from jfed.report._doubts import warnings_of
 from jfed.report._folder import Run, finish, log, open_run, rewind, rows, save, seed_folders, tensorboard

@@ -1,8 +1,8 @@
 # Written by `python tests/stubs.py`; do not edit.
-from jfed._terminal import human_bytes as human_bytes
-from jfed._terminal import human_seconds as human_seconds
-from jfed._terminal import progress as progress
-from jfed._terminal import table as table
+from jfed._host._terminal import human_bytes as human_bytes
+from jfed._host._terminal import human_seconds as human_seconds
+from jfed._host._terminal import progress as progress
+from jfed._host._terminal import table as table
 from jfed.report._attacks import attack_table as attack_table
 from jfed.report._attacks import by_defence as by_defence
 from jfed.report._doubts import warnings_of as warnings_of

@@ -5,7 +5,9 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from jfed import _display, _validate, plot
+from jfed import plot
+from jfed._base import _validate
+from jfed._host import _display
 from jfed._storage import _files
 from jfed.report import _captions, _columns, _doubts, _figures, _tables
 from jfed.report._cells import Plan, key_of

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _display
+from jfed._host import _display
+from jfed._host._terminal import table
 from jfed._storage import _files
-from jfed._terminal import table
 from jfed.report import _stored_costs
 from jfed.report._folder import _flat, rows
 from jfed.report._numbers import diverged_from, spread

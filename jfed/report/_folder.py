@@ -24,8 +24,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _machine
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._storage import _files, _formats
 from jfed.report import _doubts, _trackers
 

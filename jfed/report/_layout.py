@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.report import _captions, _caveats, _chance, _colours, _columns, _doubts, _sets, _significance, _tables
 from jfed.report._cells import key_of
 from jfed.report._label_words import Words

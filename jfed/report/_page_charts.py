@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed._terminal import escape_controls
+from jfed._host._terminal import escape_controls
 from jfed.report._cells import SUMMED
 from jfed.report._columns import OF_PROBLEMS
 from jfed.report._orders import OF_ATTACKS

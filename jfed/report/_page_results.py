@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed._terminal import human_bytes, human_number, human_seconds
+from jfed._host._terminal import human_bytes, human_number, human_seconds
 from jfed.plot._canvas import unit_in
 from jfed.report import _columns, _tables
 from jfed.report._cells import is_cost

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from jfed._host._terminal import escape_controls
 from jfed._storage import _files, _formats
-from jfed._terminal import escape_controls
 from jfed.report import _attacks, _colours, _layout
 from jfed.report._colours import INDEX as INDEX
 from jfed.report._latex import latex

@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jfed._terminal import grid
+from jfed._host._terminal import grid
 from jfed.report._latex import latex
 
 _COLUMN, _PAGE = 230, 345  # points; a column of a paper, and the text of LaTeX's article

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import yaml
 
-from jfed import _display
+from jfed._host import _display
+from jfed._host._terminal import decimals_for, escape_controls
 from jfed._storage import _files
-from jfed._terminal import decimals_for, escape_controls
 from jfed.report import _captions, _styles
 from jfed.report._styles import Entry
 

@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _machine
+from jfed._host import _machine
+from jfed._host._terminal import escape_controls
 from jfed._storage import _files
-from jfed._terminal import escape_controls
 
 Row = Mapping[str, Any]
 

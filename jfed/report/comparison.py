@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Unpack
 
 import numpy as np
 
-from jfed import _display, _validate, messages, plot
+from jfed import messages, plot
+from jfed._base import _validate
+from jfed._host import _display
 from jfed._storage import _files, _formats
 from jfed.messages import Doubt
 from jfed.report import (

@@ -16,9 +16,10 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _display, _validate
+from jfed._base import _validate
+from jfed._host import _display
+from jfed._host._terminal import escape_controls
 from jfed._storage import _files
-from jfed._terminal import escape_controls
 from jfed.plot._legible import PALETTE
 from jfed.report import _captions, _colours, _doubts, _paper
 from jfed.report._numbers import order_of

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed.data._checks import MOST_ROWS
 from jfed.data.source import Source, fetch
 

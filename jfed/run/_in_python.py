@@ -5,7 +5,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, mesh
+from jfed import mesh
+from jfed._base import _marks
 from jfed._cpu import _cores
 from jfed._training import _declaration, _exchanges, _keys
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree

@@ -11,11 +11,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, tree
+from jfed import tree
 from jfed._jax.equality.content import Traced
 from jfed._programs import _fixed
 from jfed._programs._tables import check_clients
-from jfed._storage import _snapshots
+from jfed._storage import _offload, _snapshots
 from jfed.core import Tree
 
 _AT_ONCE = 2**27  # bytes of the models in a part

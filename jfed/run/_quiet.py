@@ -17,7 +17,8 @@ import jax
 import numpy as np
 from jax.extend.core import get_opaque_trace_state
 
-from jfed import _tracing, messages
+from jfed import messages
+from jfed._base import _tracing
 from jfed._user_code import _variables
 
 _READERS = "__bool__", "__float__", "__int__", "__format__", "__array__", "item", "tolist"

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 import jax
 import jax.numpy as jnp
 
-from jfed import _sizes, mesh
+from jfed import mesh
+from jfed._base import _sizes
 from jfed._cpu import _cores
 from jfed._programs._fixed import kinds
 from jfed.core import Algorithm, Population, Sampler, Tree

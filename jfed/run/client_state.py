@@ -17,11 +17,13 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jfed import _machine, _offload, _validate, mesh, messages, tree
+from jfed import mesh, messages, tree
+from jfed._base import _validate
 from jfed._distributed import _closures, _explicit, _processes
+from jfed._host import _machine
 from jfed._jax import bodies, programs
-from jfed._offload.saving import Fetched
-from jfed._storage import _files
+from jfed._storage import _files, _offload
+from jfed._storage._offload.saving import Fetched
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.run.rounds import sampled_round

@@ -14,8 +14,10 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _terminal, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _validate
 from jfed._cpu import _cores
+from jfed._host import _terminal
 from jfed._programs import _nan
 from jfed._training import _declaration, _keys, _stepping
 from jfed._user_code import _variables

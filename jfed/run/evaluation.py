@@ -21,8 +21,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _reverse, _validate, tree
+from jfed import _cpu, _reverse, tree
+from jfed._base import _validate
 from jfed._distributed import _explicit, _varying
+from jfed._host import _machine
 from jfed._jax import compatibility
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed

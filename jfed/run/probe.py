@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._gpu import compiler
 from jfed._training import _labels
 from jfed.core import Tree

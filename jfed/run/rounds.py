@@ -16,11 +16,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _offload, _sizes, _validate, mesh, tree
+from jfed import mesh, tree
+from jfed._base import _sizes, _validate
 from jfed._cpu import _cores
 from jfed._distributed import _closures, _explicit, _varying
 from jfed._jax import compatibility, transfers
-from jfed._storage import _snapshots
+from jfed._storage import _offload, _snapshots
 from jfed._training import _declaration, _needs, _undeclared, _whole_batches
 from jfed._training._keys import of_round as keys_of_round
 from jfed._training._optimizer import unshared

@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _machine, _tangents, _validate, tree
+from jfed import _cpu, tree
+from jfed._base import _tangents, _validate
 from jfed._distributed import _explicit, _varying
+from jfed._host import _machine
 from jfed._jax.equality.content import Traced
 from jfed._programs import _executables, _fixed
 from jfed._training import _labels, _linked

@@ -21,9 +21,10 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jfed import _machine, _marks, _offload, _sizes, _validate
+from jfed._base import _marks, _sizes, _validate
 from jfed._cpu import _cores
-from jfed._storage import _snapshots
+from jfed._host import _machine
+from jfed._storage import _offload, _snapshots
 from jfed._training import _keys
 from jfed.clients.sharded import deal_on_host
 from jfed.core import Algorithm, Cohort, Population, Sampler, Tree, make_cohort

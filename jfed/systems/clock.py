@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _sizes, _validate, tree
+from jfed import tree
+from jfed._base import _origins, _sizes, _validate
 from jfed._cpu import _cores
 from jfed._training import _declaration, _exchanges, _influence, _keys, _undeclared
 from jfed._training._summands import protection_of

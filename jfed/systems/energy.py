@@ -20,7 +20,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.analysis.count import Counted
 from jfed.analysis.network import Network, seconds
 from jfed.systems.fleet import Fleet

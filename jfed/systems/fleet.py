@@ -24,7 +24,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed._training import _keys
 
 

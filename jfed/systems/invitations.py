@@ -12,7 +12,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._training import _declaration, _keys
 from jfed.availability.stragglers import contacting, present

@@ -20,8 +20,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _origins, _validate
-from jfed._checkpoints.additions import Addition
+from jfed._base import _origins, _validate
+from jfed._storage._checkpoints.additions import Addition
 from jfed._training import _keys
 from jfed._training._influence import check_examples
 from jfed.core import ClientWork, Cohort, Shared, Tree

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.analysis.overlap import Transfer
 from jfed.systems.fleet import Fleet
 

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, compress, statistics, tree
+from jfed import compress, statistics, tree
+from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._clock import next_to_finish

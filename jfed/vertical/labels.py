@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, statistics
+from jfed import statistics
+from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree

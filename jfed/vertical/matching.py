@@ -26,7 +26,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, _terminal
+from jfed._host import _machine, _terminal
 from jfed._training import _labels
 from jfed.vertical import _points
 

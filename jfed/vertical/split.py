@@ -15,11 +15,12 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _origins, _validate, compress, tree
+from jfed import compress, tree
+from jfed._base import _origins, _validate
+from jfed._base._validate import takes
 from jfed._distributed import _explicit
 from jfed._programs import _nan
 from jfed._training import _keys, _labels, _optimizer
-from jfed._validate import takes
 from jfed.compress._scheduled import check_no_schedule
 from jfed.core import Tree
 from jfed.mesh import devices_along, shard_map

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.vertical.split import Network, run

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _labels
 
 

@@ -14,7 +14,6 @@ from helpers.python_rounds import averaging, fedavg, scaffold
 from problem import CLIENTS, NET, POPULATION, SIZES, close, cohort_of, examples_of
 
 from jfed import (
-    _machine,
     aggregate,
     algorithms,
     availability,
@@ -32,6 +31,7 @@ from jfed import (
     systems,
     tree,
 )
+from jfed._host import _machine
 from jfed.algorithms._python import _aggregation, _clients
 
 KEY = jax.random.key(1)

@@ -14,7 +14,8 @@ import pytest
 from helpers.plain_net import PARAMS, WORK
 from problem import NET, close, cohort_of
 
-from jfed import _machine, algorithms, clients, data, local, models, sampling
+from jfed import algorithms, clients, data, local, models, sampling
+from jfed._host import _machine
 from jfed.algorithms._python import _clients, _on_device, _reply
 
 pytestmark = pytest.mark.usefixtures("pretended_gpu")

@@ -10,7 +10,7 @@ from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 from jfed import collectives, mesh, parallel
-from jfed._axis import vary
+from jfed._base._axis import vary
 from jfed.analysis import lint
 
 ALL_REDUCES = [name for name in collectives.__all__ if name.endswith("_all_reduce")]

@@ -13,7 +13,8 @@ import problem
 import pytest
 
 import jfed
-from jfed import _machine, aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
+from jfed import aggregate, algorithms, core, data, experiment, local, mesh, privacy, run, sampling, tree
+from jfed._host import _machine
 from jfed._jax import bodies
 from jfed._programs import _memory
 from jfed.clients import _accelerators, _modelled_time, cores, lanes, sharded, vectorised, waves

@@ -8,8 +8,10 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _hardware, _sizes, _tracing, algorithms, data, local, models, sampling
+from jfed import algorithms, data, local, models, sampling
+from jfed._base import _sizes, _tracing
 from jfed._gpu import convolutions, rewriting
+from jfed._host import _hardware
 from jfed.clients._modelled_time import Cost, Round, Schedule
 
 KEY = jax.random.key(0)

@@ -8,7 +8,9 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _machine, _sizes, algorithms, availability, data, local, run, sampling
+from jfed import algorithms, availability, data, local, run, sampling
+from jfed._base import _sizes
+from jfed._host import _machine
 from jfed._programs import _launches
 from jfed.clients import _modelled_time
 from jfed.clients._choice import schedules

@@ -24,7 +24,7 @@ def given(size, count):
 @pytest.fixture
 def default(monkeypatch, capsys):
     """Returns which client map a method takes by default, on four cores and one device, and what it prints."""
-    monkeypatch.setattr("jfed._machine.usable_cores", lambda: 4)
+    monkeypatch.setattr("jfed._host._machine.usable_cores", lambda: 4)
     monkeypatch.setattr(jax, "local_device_count", lambda: 1)
     monkeypatch.setattr(cores, "lanes", lambda width: lambda *given: f"lanes({width})")
     monkeypatch.setattr(cores, "map_of", lambda schedule: lambda *given: str(schedule))
@@ -62,7 +62,7 @@ def test_tiny_models_and_several_devices_have_sixteen_lanes(default, monkeypatch
 )
 def test_widths_on_tpus_go_by_model_cohort_and_memory(default, monkeypatch, size, count, memory, width):
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    monkeypatch.setattr("jfed._machine.device_memory", lambda: memory)
+    monkeypatch.setattr("jfed._host._machine.device_memory", lambda: memory)
     choice, printed = default(size, count)
     assert choice in (f"waves({width})", f"lanes({width})") and choice in printed
 

@@ -24,9 +24,9 @@ import tensorstore
 from helpers import cluster_processes
 from helpers.cluster_processes import ended, process, results, tasks
 
-from jfed import _offload, checkpoint, data, experiment, mesh, report, run
-from jfed._checkpoints import shards
-from jfed._storage import _buckets, _files
+from jfed import checkpoint, data, experiment, mesh, report, run
+from jfed._storage import _buckets, _files, _offload
+from jfed._storage._checkpoints import shards
 
 URL = "gs://bucket/a run"
 FOLDER = _files.stored(URL)
@@ -92,7 +92,7 @@ def test_arrays_come_back_from_pieces_in_any_other_sharding(monkeypatch):
 
 @pytest.mark.parametrize("uploaded", [False, True])
 def test_client_states_on_disk_come_back_also_from_an_uploaded_checkpoint(uploaded, tmp_path, monkeypatch):
-    monkeypatch.setattr("jfed._offload.saving.CHUNK", 24)
+    monkeypatch.setattr("jfed._storage._offload.saving.CHUNK", 24)
     rows = np.arange(15, dtype=np.float32).reshape(5, 3)
     state, like = (_offload.offloaded([x], 5, _offload.Folder(tmp_path)).leaves() for x in (rows, rows[:1]))
     checkpoint.save(tmp_path / "local" if uploaded else URL, 1, (state, 2.0))
@@ -251,7 +251,7 @@ def served(request, tmp_path):
 
 KILLED = f"""
 import os, runpy
-from jfed._checkpoints import steps
+from jfed._storage._checkpoints import steps
 commit = steps.commit
 steps.commit = lambda folder, step, body: os.kill(os.getpid(), 9) if step == 50 else commit(folder, step, body)
 runpy.run_path({cluster_processes.__file__!r}, run_name="__main__")

@@ -7,7 +7,8 @@ import sys
 import numpy as np
 import pytest
 
-from jfed import _machine, checkpoint
+from jfed import checkpoint
+from jfed._host import _machine
 
 SCRIPT = """
 import json, pathlib, jax, jax.numpy as jnp, numpy as np, optax

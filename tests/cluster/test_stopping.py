@@ -10,7 +10,8 @@ from helpers import cluster_processes
 from helpers.cases import cases
 from helpers.cluster_processes import COMPARE, ended, has_rows, process, results, tasks, until
 
-from jfed import _machine, checkpoint, mesh, report
+from jfed import checkpoint, mesh, report
+from jfed._host import _machine
 from jfed.experiment.training._saver import Saver
 
 

@@ -15,7 +15,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from jfed import compress, mesh
-from jfed._axis import cut, uncut
+from jfed._base._axis import cut, uncut
 from jfed.analysis import count
 from jfed.collectives import (
     compressed,

@@ -9,7 +9,8 @@ from helpers import random_chains
 from helpers.cases import cases
 from helpers.mesh_axes import assert_close, mesh_of
 
-from jfed import _noise, aggregate, algorithms, compress, core, local, models, parallel, privacy, run, sampling
+from jfed import aggregate, algorithms, compress, core, local, models, parallel, privacy, run, sampling
+from jfed._base import _noise
 
 KEY, D = jax.random.key(0), 4096
 MATRIX = {"w": jnp.asarray(np.random.default_rng(0).normal(size=(6, 8)), jnp.float32)}

@@ -13,7 +13,7 @@ from jax import lax
 from jax.sharding import PartitionSpec
 
 from jfed import compress, mesh
-from jfed._axis import uncut
+from jfed._base._axis import uncut
 from jfed.compress.one_bit_adam import one_bit_adam
 
 WORKERS = 4

@@ -18,9 +18,10 @@ import pytest
 from jax.extend.core import Primitive
 from jax.interpreters import mlir
 
-from jfed import _machine, data
+from jfed import data
 from jfed._cpu import _kernels
 from jfed._cpu._kernels import library
+from jfed._host import _machine
 
 slow = pytest.mark.slow
 SLOWER = "models and robust aggregators are slower without jfed's CPU kernels"

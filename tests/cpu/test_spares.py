@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed import _machine
 from jfed._cpu import _cores
 from jfed._cpu._cores import spares
+from jfed._host import _machine
 
 WIDTH = 2**19 + 3  # no other test has such arrays
 ROW = 4 * WIDTH  # bytes

@@ -8,7 +8,8 @@ import pytest
 from helpers import tiny_models
 from helpers.tokenizer_files import BYTE_LEVEL, load, pieces
 
-from jfed import _hub, data, models
+from jfed import data, models
+from jfed._host import _hub
 from jfed.data._texts._learned import learned_tokens
 
 BODY = "{{ m.content }}{% for call in m.tool_calls %}<call>{{ call.function.name }}{% endfor %}"

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from jfed import _machine, data, messages
+from jfed import data, messages
+from jfed._host import _machine
 from jfed.data import svmlight
 from jfed.data._tables import _limits
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jfed import _machine, data, report
+from jfed import data, report
+from jfed._host import _machine
 from jfed.data.table import MISSING
 
 RNG = np.random.default_rng(0)

@@ -5,7 +5,8 @@ import json
 import pytest
 from helpers.tokenizer_files import BYTE_LEVEL, WORD_PIECES, load, pieces
 
-from jfed import _hub, data
+from jfed import data
+from jfed._host import _hub
 
 BPE = {
     "type": "BPE",

@@ -4,7 +4,8 @@ import gzip
 
 import pytest
 
-from jfed import _machine, data
+from jfed import data
+from jfed._host import _machine
 from jfed._storage import _files
 
 

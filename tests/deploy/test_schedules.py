@@ -11,7 +11,7 @@ import optax
 import pytest
 
 from jfed import algorithms, checkpoint, data, deploy, experiment, local, privacy, report, sampling
-from jfed._checkpoints import steps
+from jfed._storage._checkpoints import steps
 from jfed._training import _declaration, _keys
 
 ROUNDS, KEY, PARAMS, SIZES = 8, jax.random.key(0), np.zeros(4, np.float32), np.array([8, 12, 20])

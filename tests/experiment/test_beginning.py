@@ -13,7 +13,8 @@ from helpers.cases import cases
 from helpers.small_comparisons import MODEL, compared
 from problem import PARAMS, POPULATION, close
 
-from jfed import _machine, checkpoint, experiment, report, sampling
+from jfed import checkpoint, experiment, report, sampling
+from jfed._host import _machine
 from jfed.experiment.training import _beginning
 
 SAMPLER = sampling.uniform(4, steps=killed.WORK.steps)

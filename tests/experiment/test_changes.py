@@ -14,7 +14,9 @@ import pytest
 from helpers.small_comparisons import MODEL, TEST, TRAIN, compared
 
 import jfed
-from jfed import _machine, _origins, _xla_cpu, algorithms, clients, data, experiment, models, privacy, report, sampling
+from jfed import algorithms, clients, data, experiment, models, privacy, report, sampling
+from jfed._base import _origins
+from jfed._host import _machine, _xla_cpu
 from jfed._jax.equality.digest import digest
 from jfed.experiment.folder import _identity, _revisions
 from jfed.experiment.training import _checks, _running, _training

@@ -11,21 +11,9 @@ import pytest
 from helpers.cases import cases
 from helpers.small_comparisons import MODEL, TRAIN, compared
 
-from jfed import (
-    __main__,
-    _machine,
-    _marks,
-    _sizes,
-    algorithms,
-    clients,
-    data,
-    experiment,
-    local,
-    messages,
-    models,
-    report,
-    sampling,
-)
+from jfed import __main__, algorithms, clients, data, experiment, local, messages, models, report, sampling
+from jfed._base import _marks, _sizes
+from jfed._host import _machine
 from jfed._training import _choices
 from jfed.clients import _modelled_time
 from jfed.core import Shared

@@ -9,7 +9,8 @@ import pytest
 from helpers.small_comparisons import MODEL, compared
 
 import jfed
-from jfed import _marks, compress, core, local, models, privacy, report
+from jfed import compress, core, local, models, privacy, report
+from jfed._base import _marks
 from jfed.experiment._described import described
 from jfed.experiment.folder import _identity
 

@@ -16,7 +16,9 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _hardware, _machine, _tracing, _unread, models, run, tree
+from jfed import models, run, tree
+from jfed._base import _tracing, _unread
+from jfed._host import _hardware, _machine
 from jfed.experiment import _strategies, command
 from jfed.experiment._workloads.distributed import costs
 from jfed.experiment._workloads.text.workload import _OnDevices
@@ -57,7 +59,7 @@ def test_it_counts_a_model_that_this_machine_could_not_hold_and_writes_nothing(c
 
 def test_it_reads_no_weight_of_a_pretrained_model(tmp_path, monkeypatch, capsys):
     folder = tiny_models.copied(tmp_path, "llama")
-    monkeypatch.setattr("jfed._unread.Unread.__array__", None)
+    monkeypatch.setattr("jfed._base._unread.Unread.__array__", None)
     command.compare(f"--data tokens.npy --model {folder} --length 8 --devices 2 --methods fsdp --dry-run".split())
     assert re.search(r"Predicted for CPU.*fsdp +2 .* yes ", capsys.readouterr().out, re.DOTALL)
 

@@ -14,7 +14,8 @@ from flax import linen as nn
 from helpers import cluster_processes, tiny_models
 from helpers.own_models import assert_close
 
-from jfed import _machine, data, experiment, messages, models, parallel, report, run
+from jfed import data, experiment, messages, models, parallel, report, run
+from jfed._host import _machine
 from jfed.data import _corpus
 from jfed.experiment import _strategies
 from jfed.experiment._workloads.text import reading

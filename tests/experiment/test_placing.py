@@ -13,9 +13,10 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _unread, checkpoint, mesh, models, parallel, run, tree
-from jfed._checkpoints import shards
+from jfed import checkpoint, mesh, models, parallel, run, tree
+from jfed._base import _unread
 from jfed._jax.equality.digest import digest
+from jfed._storage._checkpoints import shards
 from jfed.analysis import count
 from jfed.experiment._workloads.distributed import placing
 from jfed.experiment.training import _beginning

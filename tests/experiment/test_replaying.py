@@ -12,7 +12,8 @@ import pytest
 from authors import checks, network
 from helpers import small_comparisons
 
-from jfed import _torch, algorithms, data, experiment, local, messages, models
+from jfed import algorithms, data, experiment, local, messages, models
+from jfed._host import _torch
 from jfed.experiment import command, protocols
 
 MODEL = models.from_pair(lambda key: {"w": jnp.zeros((4, 3)), "b": jnp.zeros(3)}, problem.logits)

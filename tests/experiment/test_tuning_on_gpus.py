@@ -41,7 +41,7 @@ def test_a_cnn_is_tuned_on_several_devices(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_metric_of_the_host_tunes_without_a_cpu_backend(tmp_path, monkeypatch):
-    monkeypatch.setattr("jfed._machine.can_call_host", lambda: False)
+    monkeypatch.setattr("jfed._host._machine.can_call_host", lambda: False)
     monkeypatch.setattr("jfed.experiment.training._grids.sweep", lambda *_, **__: pytest.fail("it would call the host"))
     rows = ROWS | {"x": ROWS["x"].reshape(80, -1)}
     result = run.compare(["fedavg"], "logistic_regression", rows, rows, **OPTIONS, metric="auc", out=tmp_path)

@@ -16,7 +16,8 @@ from helpers.random_programs import draw
 from jax import lax
 from jax.interpreters import mlir
 
-from jfed import _axis, _cpu, messages, models
+from jfed import _cpu, messages, models
+from jfed._base import _axis
 from jfed._cpu._rewriting import lowering
 from jfed._gpu import recurrences
 from jfed._jax import fission

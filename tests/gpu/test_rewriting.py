@@ -10,8 +10,9 @@ import pytest
 from flax import linen as nn
 from jax.experimental import checkify
 
-from jfed import _cpu, _machine, compress, mesh, tree
+from jfed import _cpu, compress, mesh, tree
 from jfed._gpu import convolutions, rewriting
+from jfed._host import _machine
 from jfed._jax import bodies, programs
 
 RNG = np.random.default_rng(0)

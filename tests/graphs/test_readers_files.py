@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed.data import download
 from jfed.graphs import readers
 from jfed.graphs.readers import sets

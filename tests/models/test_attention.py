@@ -14,7 +14,9 @@ from helpers import fused_kernels, own_models, tiny_models
 from helpers.cases import cases
 from helpers.mesh_axes import assert_close
 
-from jfed import _hardware, _tracing, analysis, mesh, messages, models, parallel
+from jfed import analysis, mesh, messages, models, parallel
+from jfed._base import _tracing
+from jfed._host import _hardware
 from jfed._jax import bodies, programs
 from jfed.models import layers
 from jfed.models._attention import blocks, of_jax

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from helpers.plain_convolution import Sum
 
-from jfed import _marks, models
+from jfed import models
+from jfed._base import _marks
 from jfed._programs import _probe
 from jfed.models.vision import _units
 from jfed.statistics import is_running

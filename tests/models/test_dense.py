@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jfed import models
-from jfed._xla_cpu import APPLIED
+from jfed._host._xla_cpu import APPLIED
 from jfed.models import dense, linear
 
 

@@ -9,7 +9,9 @@ import pytest
 from helpers import tiny_models
 from helpers.cases import cases
 
-from jfed import _hardware, _tracing, models, tree
+from jfed import models, tree
+from jfed._base import _tracing
+from jfed._host import _hardware
 from jfed.models.published import forward
 
 KEY, GPU = jax.random.key(0), _hardware.KNOWN["h200"]

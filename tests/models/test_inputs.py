@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from jfed import models
-from jfed._validate import takes
+from jfed._base._validate import takes
 
 KEY = jax.random.key(0)
 BYTES = np.random.default_rng(0).integers(0, 256, (3, 2, 2, 3), np.uint8)

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed._validate import takes
+from jfed._base._validate import takes
 from jfed.models import Model, cross_entropy, from_pair, metrics, squared_error
 
 IDENTITY = from_pair(lambda key: (), lambda params, x: x)  # logits are the input

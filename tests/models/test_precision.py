@@ -13,7 +13,8 @@ import problem
 import pytest
 from helpers import tiny_models
 
-from jfed import _validate, clients, mesh, models, parallel, tree
+from jfed import clients, mesh, models, parallel, tree
+from jfed._base import _validate
 from jfed._jax import bodies
 from jfed._programs import _probe
 from jfed.models import dense

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from flax import linen, nnx
 
-from jfed._validate import takes
+from jfed._base._validate import takes
 from jfed.models import from_linen, from_nnx
 from jfed.statistics import Running, is_running
 

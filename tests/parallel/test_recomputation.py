@@ -6,7 +6,9 @@ import numpy as np
 import optax
 import pytest
 
-from jfed import _hardware, _tracing, mesh, models, parallel, tree
+from jfed import mesh, models, parallel, tree
+from jfed._base import _tracing
+from jfed._host import _hardware
 from jfed._programs._inventory import multiplications_within
 from jfed.experiment import _strategies
 from jfed.models import _vocabulary

@@ -40,7 +40,7 @@ FAULTS = [
     ),
     Fault(
         "cpu: folders above the cache may be open to others",
-        "jfed/_machine.py",
+        "jfed/_host/_machine.py",
         "if not is_private(one, may_be_sticky=one != folder):",
         "if not is_private(folder):",
         "tests/cpu/test_kernel_library.py -k others_can_change",
@@ -68,7 +68,7 @@ FAULTS = [
     ),
     Fault(
         "manual: one core gets one thread",
-        "jfed/_xla_cpu.py",
+        "jfed/_host/_xla_cpu.py",
         "usable_cores() < _machine",
         "usable_cores() > _machine",
         "tests/test_xla_cpu.py -k one_core",
@@ -110,21 +110,21 @@ FAULTS = [
     ),
     Fault(
         "house: a copied mark holds",
-        "jfed/_marks.py",
+        "jfed/_base/_marks.py",
         "if marks.owner() is function:",
         "if True:",
         "tests/test_marks.py -k bypass",
     ),
     Fault(
         "house: a changed record keeps its origin",
-        "jfed/_origins.py",
+        "jfed/_base/_origins.py",
         "all(map(operator.is_, others, origin.others))",
         "True",
         "tests/experiment/test_described.py -k inside_and_after",
     ),
     Fault(
         "house: an origin forgets its keywords",
-        "jfed/_origins.py",
+        "jfed/_base/_origins.py",
         "_copied(kwargs), others",
         "{}, others",
         "tests/experiment/test_described.py -k public_call",
@@ -159,7 +159,7 @@ FAULTS = [
     ),
     Fault(
         "once: compilation counts for the time left",
-        "jfed/_terminal.py",
+        "jfed/_host/_terminal.py",
         ' - _stopwatch.seconds_of("compiling")',
         "",
         "tests/test_stopwatch.py",

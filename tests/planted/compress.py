@@ -96,7 +96,7 @@ FAULTS = [
     ),
     Fault(
         "straight through: a root has no derivative at 0",
-        "jfed/_tangents.py",
+        "jfed/_base/_tangents.py",
         "jnp.sqrt(jnp.where(x == 0, 1, x))",
         "jnp.sqrt(x)",
         "tests/compress/test_transforms.py -k terngrad",

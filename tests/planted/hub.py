@@ -1,53 +1,53 @@
-"""Faults in `jfed._hub`."""
+"""Faults in `jfed._host._hub`."""
 
 from planted import Fault
 
 FAULTS = [
     Fault(
         "tokenizer: the config's padding wins over the tokenizer's",
-        "jfed/_hub/vocabulary.py",
+        "jfed/_host/_hub/vocabulary.py",
         "own_pad, pad, end",
         "pad, own_pad, end",
         "tests/data/test_tokens.py -k padding",
     ),
     Fault(
         "hub: any cached file passes for the whole model",
-        "jfed/_hub/download.py",
+        "jfed/_host/_hub/download.py",
         "if usable and not unknown:",
         "if usable:",
         "tests/test_hub.py -k partly_filled",
     ),
     Fault(
         "hub: the environment lifts the time limit",
-        "jfed/_hub/download.py",
+        "jfed/_host/_hub/download.py",
         "return min(most,",
         "return max(most,",
         "tests/test_hub.py -k silent_hub",
     ),
     Fault(
         "hub: weights come from a later commit than the config",
-        "jfed/_hub/download.py",
+        "jfed/_host/_hub/download.py",
         "snapshot.name != info.sha and",
         "False and",
         "tests/test_hub.py -k commit_of",
     ),
     Fault(
         "hub: a damaged file is only fetched again",
-        "jfed/_hub/files.py",
+        "jfed/_host/_hub/files.py",
         'kind == "models"',
         "False",
         "tests/test_hub.py -k damaged_file",
     ),
     Fault(
         "hub: an expired token is not named",
-        "jfed/_hub/download.py",
+        "jfed/_host/_hub/download.py",
         "status == 401 and",
         "False and",
         "tests/test_hub.py -k expired_token",
     ),
     Fault(
         "hub: subfolders are not named",
-        "jfed/_hub/files.py",
+        "jfed/_host/_hub/files.py",
         "_name_a_subfolder(path) or fix",
         "fix",
         "tests/models/test_model_files.py -k its_subfolders",

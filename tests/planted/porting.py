@@ -105,7 +105,7 @@ FAULTS = [
     ),
     Fault(
         "porting: a prefix is dropped that the model has",
-        "jfed/_torch.py",
+        "jfed/_host/_torch.py",
         "names.isdisjoint(state) and ",
         "",
         "tests/experiment/test_replaying.py -k prefix",

@@ -91,7 +91,7 @@ FAULTS = [
     ),
     Fault(
         "reverse: the weights of examples do not reach the mean gradient",
-        "jfed/_xla_cpu.py",
+        "jfed/_host/_xla_cpu.py",
         "programs.with_derivative_of_identity(jax.lax.stop_gradient, x)",
         "jax.lax.stop_gradient(x)",
         "tests/run/test_transforms.py -k weights_of_examples",

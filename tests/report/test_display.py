@@ -10,7 +10,8 @@ import yaml
 from helpers.comparison_folders import seed, write
 from matplotlib.figure import Figure
 
-from jfed import _interrupts, plot, report
+from jfed import plot, report
+from jfed._host import _interrupts
 
 
 @pytest.fixture

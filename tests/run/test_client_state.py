@@ -16,8 +16,9 @@ import pytest
 from helpers.cases import cases
 from problem import CLIENTS, PARAMS, POPULATION, close
 
-from jfed import _machine, algorithms, checkpoint, clients, data, mesh, run, sampling, tree
-from jfed._offload import store
+from jfed import algorithms, checkpoint, clients, data, mesh, run, sampling, tree
+from jfed._host import _machine
+from jfed._storage._offload import store
 
 KEY, METHOD = killed.KEY, killed.METHOD
 SAMPLER = sampling.uniform(4, steps=killed.WORK.steps)

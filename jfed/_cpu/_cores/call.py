@@ -11,10 +11,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _machine, _reverse, _stopwatch, _validate, tree
+from jfed import _cpu, _reverse, tree
+from jfed._base import _validate
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
+from jfed._host import _machine, _stopwatch
 from jfed._jax import compatibility, programs, transfers, unread
 from jfed._programs import _executables
 from jfed._training import _whole_batches

@@ -22,8 +22,9 @@ import jax
 import numpy as np
 from jax.interpreters import mlir
 
-from jfed import _machine, messages
+from jfed import messages
 from jfed._cpu._kernels import library
+from jfed._host import _machine
 
 
 class _Outcome(NamedTuple):

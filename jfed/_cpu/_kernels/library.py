@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine
+from jfed._host import _machine
 
 _SOURCE = Path(__file__).with_name("kernels.c")
 _PATIENCE = 120.0  # seconds for the compiler

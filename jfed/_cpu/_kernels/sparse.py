@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis
+from jfed._base import _axis
 from jfed._cpu import _kernels
 
 _OCTET = 8  # as in sparse.h

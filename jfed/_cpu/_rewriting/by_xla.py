@@ -24,9 +24,9 @@ from jfed._cpu import winograd
 from jfed._cpu._rewriting import geometry
 from jfed._cpu._rewriting.geometry import Geometry, Phase
 from jfed._cpu._rewriting.views import Shape
+from jfed._host._xla_cpu import computed_once
 from jfed._jax import windows
 from jfed._jax.windows import placed, shifted, spatial
-from jfed._xla_cpu import computed_once
 
 _UNROLLED = 32  # shifted copies in a program; further ones take a loop
 _DEPTHWISE = 4  # weights of a tap and a group, up to which elementwise products are faster than matrix products

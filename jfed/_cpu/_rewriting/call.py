@@ -12,10 +12,11 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
 from jax.interpreters import ad, batching
 
-from jfed import _machine, _marks, _xla_cpu
+from jfed._base import _marks
 from jfed._cpu import _kernels
 from jfed._cpu._rewriting import lowering
 from jfed._cpu._rewriting.lowering import marked_call
+from jfed._host import _machine, _xla_cpu
 from jfed._jax import bodies, flat, programs
 from jfed._programs import _dependence
 from jfed.core import Tree

@@ -11,10 +11,10 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive, Var, jaxpr_as_fun
 from jax.interpreters import mlir
 
-from jfed import _xla_cpu
 from jfed._cpu import _kernels
 from jfed._cpu._rewriting import by_xla, draws, groups, in_place, recurrent, rewrite
 from jfed._gpu import rewriting
+from jfed._host import _xla_cpu
 from jfed._jax import bodies, compatibility, flat, operations, passes, programs, unread
 
 WINDOWS = {"conv_general_dilated", "conv_forward", "conv_input", "conv_weights", "select_and_scatter_add"}

@@ -19,7 +19,8 @@ from typing import Any
 
 import jax
 
-from jfed import _marks, _validate, messages
+from jfed import messages
+from jfed._base import _marks, _validate
 from jfed._jax import compatibility
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot

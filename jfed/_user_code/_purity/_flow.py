@@ -13,7 +13,7 @@ import types
 from collections.abc import Hashable, Iterable
 from typing import Any, NamedTuple
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed._user_code import _variables
 from jfed._user_code._purity import _initialisers, _lookup, _snapshot, _source
 from jfed._user_code._purity._ledger import Ledger, Read, Value

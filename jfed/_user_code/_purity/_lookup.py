@@ -5,7 +5,7 @@ import types
 from collections.abc import Hashable
 from typing import Any
 
-from jfed._records import Record
+from jfed._base._records import Record
 from jfed._user_code import _variables
 from jfed._user_code._purity import _snapshot
 from jfed._user_code._purity._snapshot import CONTAINERS, MISSING, WHOLE

@@ -19,8 +19,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, _torch
-from jfed._records import Record
+from jfed._base import _marks
+from jfed._base._records import Record
+from jfed._host import _torch
 from jfed._user_code import _python_state, _variables
 
 WHOLE = ...

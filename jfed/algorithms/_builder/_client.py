@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _noise, _validate, compress, models, shuffle, tree
+from jfed import compress, models, shuffle, tree
+from jfed._base import _marks, _noise, _validate
 from jfed._training import _keys, _labels, _linked, _secrets
 from jfed._training._influence import OwnNoise, check_examples
 from jfed.algorithms._builder._forward import Forward, Setting, masked

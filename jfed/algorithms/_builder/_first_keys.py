@@ -10,7 +10,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Tree
 
 STATE, MEMORY = range(2)

@@ -12,7 +12,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _validate, messages, models, tree
+from jfed import messages, models, tree
+from jfed._base import _marks, _validate
 from jfed._programs._head import declares_head
 from jfed.algorithms._builder import _indices
 from jfed.algorithms._builder._returned import cause_of

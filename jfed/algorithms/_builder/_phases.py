@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _validate
 from jfed.algorithms._work import remade
 from jfed.core import ClientWork, Tree
 from jfed.local._batching import Batching

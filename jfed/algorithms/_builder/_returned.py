@@ -7,7 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.algorithms._round.client import check_not_cut
 from jfed.core import Tree
 

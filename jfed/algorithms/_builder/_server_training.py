@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, local
+from jfed import local
+from jfed._base import _marks
 from jfed.algorithms._builder import _at_client, _phases
 from jfed.algorithms._builder._client import loss_in
 from jfed.algorithms._work import optimizer_of

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.algorithms._builder._forward import Forward
 from jfed.core import Tree
 from jfed.models._inner import methods

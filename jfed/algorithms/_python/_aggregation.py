@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _origins, aggregate, tree
+from jfed import aggregate, tree
+from jfed._base import _origins
 from jfed._gpu import compiler
 from jfed._training import _keys, _optimizer
 from jfed.aggregate._rows import traits

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _torch, models, tree
+from jfed import models, tree
+from jfed._host import _torch
 from jfed.core import Tree
 from jfed.models.members import members_of
 from jfed.models.pytorch import origin_of

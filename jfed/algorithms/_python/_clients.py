@@ -8,8 +8,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._training import _exchanges, _keys
 from jfed._training._influence import OwnNoise
 from jfed._user_code import _python_state

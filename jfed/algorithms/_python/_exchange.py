@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, compress, tree
+from jfed import compress, tree
+from jfed._base import _marks
 from jfed._cpu import _cores
 from jfed._programs import _dependence
 from jfed._training import _exchanges, _influence, _optimizer

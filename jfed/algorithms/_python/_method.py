@@ -8,7 +8,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _marks, _torch, _validate
+from jfed._base import _marks, _validate
+from jfed._host import _torch
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
 from jfed.algorithms._builder import _first_keys, _phases

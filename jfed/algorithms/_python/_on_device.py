@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, tree
+from jfed import tree
 from jfed._gpu import compiler
+from jfed._host import _machine
 from jfed.algorithms._python import _arrays
 from jfed.core import Tree
 

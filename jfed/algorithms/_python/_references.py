@@ -18,7 +18,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
 from jfed.core import Tree

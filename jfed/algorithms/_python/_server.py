@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _torch, _validate
+from jfed._base import _validate
 from jfed._cpu import _cores
+from jfed._host import _torch
 from jfed._training import _exchanges, _keys
 from jfed._user_code import _python_state
 from jfed.algorithms._builder import _server_training, _shares

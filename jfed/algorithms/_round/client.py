@@ -15,11 +15,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _reverse, compress, tree
+from jfed import _reverse, compress, tree
+from jfed._base import _marks
+from jfed._host import _machine
+from jfed._host._xla_cpu import computed_once
 from jfed._programs import _executables, _nan
 from jfed._training import _keys, _optimizer, _secrets, _stepping
 from jfed._training._influence import OwnNoise, as_arrived, as_trained, outside_steps
-from jfed._xla_cpu import computed_once
 from jfed.algorithms import _kept_optimizer, _summing
 from jfed.compress import _rounding
 from jfed.compress._scheduled import has_empty_slots

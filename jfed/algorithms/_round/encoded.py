@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _tangents, compress, messages, tree
+from jfed import compress, messages, tree
+from jfed._base import _tangents
 from jfed._training import _influence, _secrets
 from jfed._training._summands import Carried, Protection, Static, protection_of
 from jfed.algorithms import _summing

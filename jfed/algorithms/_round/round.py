@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
 from jfed.algorithms._round import client

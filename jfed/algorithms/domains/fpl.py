@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
 from jfed.algorithms.domains._first_neighbours import clustered, cosines

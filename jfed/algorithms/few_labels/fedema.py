@@ -23,7 +23,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._training._declaration import wrapped
 from jfed.algorithms._work import chosen, seen_as, specialised

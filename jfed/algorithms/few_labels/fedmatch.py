@@ -25,7 +25,8 @@ import jax
 import jax.numpy as jnp
 from optax.tree import add, scale
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._reverse import constant_for_optimizers
 from jfed._training import _labels

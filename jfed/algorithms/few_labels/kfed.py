@@ -16,7 +16,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._gpu import compiler
 from jfed._training import _keys
 from jfed.core import ClientMap, ClientWork, Cohort, Population, Shared, Tree, make_cohort

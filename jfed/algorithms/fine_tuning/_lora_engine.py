@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _marks, _validate, tree
+from jfed import tree
+from jfed._base import _marks, _validate
 from jfed._programs import _dependence, _nan
 from jfed._training import _keys
 from jfed._training._declaration import UPDATE, Round, wrapped

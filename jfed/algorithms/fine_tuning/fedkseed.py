@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training import _optimizer
 from jfed._training._declaration import UPDATE, Round
 from jfed.algorithms._declaring import declared, model_of, to_clients

@@ -34,7 +34,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training import _declaration, _keys
 from jfed._training._declaration import wrapped
 from jfed.algorithms._declaring import declared

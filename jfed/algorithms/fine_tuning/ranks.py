@@ -23,7 +23,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms._work import equally_weighted
 from jfed.algorithms.fine_tuning._lora_engine import Ranks, Rule, by_rule, caught_up
 from jfed.algorithms.fine_tuning._pairs import Pair, columns, norm_of_product, plus, product

@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, compress, declare, messages, tree
+from jfed import compress, declare, messages, tree
+from jfed._base import _validate
 from jfed._training import _declaration, _needs
 from jfed.algorithms.builder import Server
 from jfed.compress.words import link_of

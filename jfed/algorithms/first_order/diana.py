@@ -6,7 +6,7 @@ from typing import Any
 
 import optax
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.first_order import _theory
 from jfed.algorithms.first_order._theory import Compressor, StepSize

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, local, models, tree
+from jfed import declare, local, models, tree
+from jfed._base import _validate
 from jfed._training._declaration import Test
 from jfed.algorithms._declaring import after_training, declared
 from jfed.algorithms._pooled import pooled_sum

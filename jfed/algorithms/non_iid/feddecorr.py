@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import UPDATE
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Forward, build

@@ -10,7 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import Client, Server, build
 from jfed.core import Algorithm, ClientWork, Tree

@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, models, tree
+from jfed import declare, models, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward, Server, Stack, build
 from jfed.algorithms.non_iid._generator import (
     Generator,

@@ -8,7 +8,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.core import Algorithm, ClientWork, Tree
 

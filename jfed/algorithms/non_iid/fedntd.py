@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.algorithms.builder import Forward, build
 from jfed.core import Algorithm, ClientWork, Tree

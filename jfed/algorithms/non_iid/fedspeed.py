@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import optax
 
-from jfed import _validate, declare, local, tree
+from jfed import declare, local, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Server, build
 from jfed.core import Algorithm, ClientWork, Tree
 

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.algorithms.builder import Client, Forward
 from jfed.algorithms.personal import _rows

@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward
 from jfed.algorithms.personal import _rows
 from jfed.algorithms.personal._mixtures import mixing

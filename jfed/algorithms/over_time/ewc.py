@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.algorithms.over_time import _earlier

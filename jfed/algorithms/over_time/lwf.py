@@ -13,7 +13,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare
+from jfed import declare
+from jfed._base import _validate
 from jfed.algorithms._by_example import by_example
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.algorithms.over_time import _earlier

@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed._training._declaration import wrapped
 from jfed.algorithms.builder import Client, Server, build
 from jfed.algorithms.over_time import _earlier

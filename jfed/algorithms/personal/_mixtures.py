@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Server, Stack, build
 from jfed.algorithms.personal import _rows
 from jfed.core import Algorithm, ClientWork, Tree

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Client, Forward, build
 from jfed.core import Algorithm, ClientWork, Tree

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client
 from jfed.algorithms.personal import _rows
 from jfed.algorithms.personal._mixtures import Cloud, mixing

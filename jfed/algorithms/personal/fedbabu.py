@@ -9,7 +9,8 @@ from typing import Any
 import jax
 import optax
 
-from jfed import _validate, declare, tree
+from jfed import declare, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward, Server, build
 from jfed.core import Algorithm, ClientWork, Tree
 

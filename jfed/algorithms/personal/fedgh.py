@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, declare, local, models, tree
+from jfed import declare, local, models, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward, Server, Share, Stack, build
 from jfed.algorithms.sub_models import _rates
 from jfed.algorithms.sub_models._rates import Rates

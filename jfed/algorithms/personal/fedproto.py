@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, declare, models, tree
+from jfed import declare, models, tree
+from jfed._base import _validate
 from jfed.algorithms.builder import Client, Forward, Server, Share, build
 from jfed.core import Algorithm, ClientWork, Tree
 

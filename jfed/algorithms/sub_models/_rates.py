@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 
 Rates = str | float | Sequence[float]

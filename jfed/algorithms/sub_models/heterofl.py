@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _validate, declare, messages, models, tree
+from jfed import declare, messages, models, tree
+from jfed._base import _validate
 from jfed._training._declaration import Test
 from jfed._training._summands import is_private
 from jfed.algorithms._builder._at_client import running

@@ -13,7 +13,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.algorithms._pooled import pooled_sum
 from jfed.core import Population, Tree
 

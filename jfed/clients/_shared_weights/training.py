@@ -14,7 +14,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis, tree
+from jfed import tree
+from jfed._base import _axis
 from jfed._jax import programs
 from jfed._programs._low_rank import Evaluation, Factors, Part, Parts, Sum
 from jfed.clients import _accelerators

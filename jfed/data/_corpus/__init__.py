@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.data import _splits
 from jfed.data._corpus import _documents, _encoders, _store, _token_files, _token_shards

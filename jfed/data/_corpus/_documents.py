@@ -11,7 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
-from jfed import _machine, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data._corpus import _token_files
 from jfed.data._tables import _cells, _encodings, _frames, _limits, _lines, _names, _records, _shards

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _hub
+from jfed._host import _hub
 from jfed.data._corpus._documents import Document
 from jfed.data._texts import _answers
 from jfed.data.tokens import Tokenizer

@@ -21,7 +21,8 @@ from typing import IO, Any, NamedTuple
 
 import numpy as np
 
-from jfed import _hub, _machine, messages
+from jfed import messages
+from jfed._host import _hub, _machine
 from jfed._storage import _files
 from jfed.data import download
 from jfed.data._corpus import _encoders, _token_files

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._training import _labels
 from jfed.data import _classes, _hugging_face
 from jfed.data._images import _listing, _pixels, _words

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data import download
 from jfed.data._images import _depth, _png

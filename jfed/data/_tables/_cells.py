@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._training._labels import is_gap
 from jfed.data._tables import _limits
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._training._labels import NO_LABEL
 from jfed.data.table import Table, feature_names
 

@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, messages
+from jfed import messages
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data._tables import _cells, _encodings, _limits, _quoting
 from jfed.data._tables._cells import Asked, Cells, Format

@@ -8,7 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data._tables import _cells, _delimited, _encodings, _libraries, _limits, _records, _shards, _workbooks
 from jfed.data._tables._cells import Asked, Cells, Format

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 
 

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 
 CHARACTERS = 2**26  # of a cell, and of a row in a CSV file

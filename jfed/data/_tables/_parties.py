@@ -10,7 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _machine, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.data import _classes, table
 from jfed.data._tables import _cells, _decoding, _sites
 

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data._tables import _cells, _encodings, _limits, _lines
 from jfed.data._tables._cells import Asked, Cells, Format
 from jfed.data._texts import _messages

@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _machine, _validate
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data._tables import _limits
 from jfed.data._tables._cells import Asked, Cells

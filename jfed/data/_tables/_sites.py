@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data import _classes, table
 from jfed.data._tables import _cells, _frames, _names, _spellings
 from jfed.data.table import Rules, Table

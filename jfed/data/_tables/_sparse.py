@@ -16,9 +16,10 @@ from typing import Any, NamedTuple, TextIO
 import numpy as np
 from scipy import sparse
 
-from jfed import _machine, messages
+from jfed import messages
+from jfed._base._validate import shown
+from jfed._host import _machine
 from jfed._storage import _files
-from jfed._validate import shown
 from jfed.data._tables import _limits, _lines
 
 _LARGEST = float(np.finfo(np.float32).max)

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._storage import _files
 from jfed.data._tables import _cells, _limits
 from jfed.data._tables._cells import Asked, Cells, Format

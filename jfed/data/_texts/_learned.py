@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from jfed import _hub
+from jfed._host import _hub
 from jfed._training import _labels
 from jfed.data._texts import _answers
 from jfed.data._texts._templates import Messages, Span, Tools

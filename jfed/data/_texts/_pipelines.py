@@ -9,7 +9,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from jfed import _hub, _machine, _validate
+from jfed._base import _validate
+from jfed._host import _hub, _machine
 
 Json = dict[str, Any]
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from jfed import _hub, _machine, _validate
+from jfed._base import _validate
+from jfed._host import _hub, _machine
 
 Messages = Sequence[Mapping[str, Any]]
 """A conversation: `[{"role": "user", "content": "..."}, ...]`."""

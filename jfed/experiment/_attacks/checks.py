@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, aggregate, poisoning
+from jfed import aggregate, poisoning
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.experiment import _spelling, registry
 from jfed.experiment._attacks.factories import attack_of, chosen_for_attack

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from jfed import _validate, aggregate, poisoning
+from jfed import aggregate, poisoning
+from jfed._base import _validate
 from jfed.core import Algorithm
 from jfed.data import _classes
 from jfed.experiment import _by_name, _spelling, options, registry

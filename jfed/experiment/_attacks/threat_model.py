@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.data._checks import owned_rows
 from jfed.experiment import _by_name, _spelling, options, registry

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _display, _machine, messages, report
+from jfed import messages, report
+from jfed._host import _display, _machine
 from jfed._storage import _files
 from jfed._training import _choices
 from jfed.core import Tree

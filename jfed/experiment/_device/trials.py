@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _sizes, messages
+from jfed import messages
+from jfed._base import _sizes
 from jfed._training import _choices, _declaration
 from jfed._training._choices import Choice
 from jfed.clients._choice import schedules

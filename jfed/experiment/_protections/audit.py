@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _validate, data, tree
+from jfed import data, tree
+from jfed._base import _validate
 from jfed._gpu import compiler
+from jfed._host import _machine
 from jfed.core import Population, Tree
 from jfed.experiment.cell import Cell, initial
 from jfed.local.gradients import without_terms

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jfed import clients, messages
-from jfed._records import Record
+from jfed._base._records import Record
 from jfed._training import _declaration, _influence
 from jfed._training._summands import protection_of
 from jfed.core import Algorithm, Population, Tree

@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._training import _declaration, _optimizer
 from jfed._training._influence import OwnNoise, has_noise
 from jfed._training._summands import protection_of

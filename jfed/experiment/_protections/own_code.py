@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._user_code import _variables
 from jfed.algorithms._python._eager.datasets import Dataset
 from jfed.core import ClientWork, Population, Tree

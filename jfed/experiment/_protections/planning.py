@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment._dp_fedavg import dp_fedavg

@@ -7,7 +7,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _marks, _validate, privacy, systems
+from jfed import privacy, systems
+from jfed._base import _marks, _validate
 from jfed._programs import _inventory
 from jfed._training import _declaration, _linked
 from jfed.core import Algorithm, Summation, Tree

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate, deploy, messages
+from jfed import deploy, messages
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.deploy.processes import SERVER
 from jfed.experiment._by_name import Values

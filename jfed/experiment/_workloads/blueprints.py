@@ -16,7 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _stopwatch, _torch, _unread, _validate, messages, models
+from jfed import messages, models
+from jfed._base import _marks, _unread, _validate
+from jfed._host import _stopwatch, _torch
 from jfed._training._linked import store_of
 from jfed.core import Population, Tree
 from jfed.data._checks import owned_rows

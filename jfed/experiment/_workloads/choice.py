@@ -7,7 +7,8 @@ import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from jfed import _marks, _validate, graphs, messages
+from jfed import graphs, messages
+from jfed._base import _marks, _validate
 from jfed.experiment import _by_name, _vertical, protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import (

@@ -9,7 +9,8 @@ from typing import Any, Self
 import jax
 import numpy as np
 
-from jfed import _validate, data
+from jfed import data
+from jfed._base import _validate
 from jfed._programs import _head
 from jfed.core import Population, Tree
 from jfed.experiment._by_name import Values

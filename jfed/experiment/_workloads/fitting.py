@@ -11,7 +11,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.core import Population, Tree
 from jfed.data._parts import rows_of
 from jfed.experiment import _by_name, _spelling, registry

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate, data, declare, graphs, messages
+from jfed import data, declare, graphs, messages
+from jfed._base import _validate
 from jfed._jax.equality import arrays
 from jfed._training._linked import are_nodes, store_of
 from jfed.core import Population, Tree

@@ -4,7 +4,8 @@ import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from jfed import _validate, declare, metrics
+from jfed import declare, metrics
+from jfed._base import _validate
 from jfed.experiment import _by_name, _spelling, registry
 from jfed.experiment._workloads.blueprints import Task
 from jfed.metrics.named import Metric, by_name

@@ -6,7 +6,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _validate, messages, models
+from jfed import messages, models
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values

@@ -19,7 +19,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, algorithms, availability, declare, messages, tree
+from jfed import algorithms, availability, declare, messages, tree
+from jfed._base import _validate
 from jfed._training import _declaration, _labels
 from jfed.availability._timeline import ARRIVAL, Timeline
 from jfed.core import Algorithm, Cohort, Population, Tree

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _validate, data, models, vertical
+from jfed import data, models, vertical
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data.record import Data

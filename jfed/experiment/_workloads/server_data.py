@@ -10,7 +10,8 @@ import jax
 import numpy as np
 import optax
 
-from jfed import _validate, algorithms, data
+from jfed import algorithms, data
+from jfed._base import _validate
 from jfed.core import Population, Tree
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 import optax
 
-from jfed import _marks
+from jfed._base import _marks
 from jfed._training import _declaration, _effects
 from jfed._training._effects import Event
 from jfed.core import Algorithm, ClientWork, Cohort, Tree

@@ -7,7 +7,8 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from jfed import _marks, algorithms
+from jfed import algorithms
+from jfed._base import _marks
 from jfed._training import _declaration
 from jfed.experiment import _by_name, _dp_fedavg
 from jfed.experiment._attacks import factories

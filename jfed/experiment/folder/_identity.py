@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jfed import _machine, _xla_cpu
 from jfed._distributed import _processes
+from jfed._host import _machine, _xla_cpu
 from jfed._storage import _formats
 from jfed._user_code import _variables
 from jfed.experiment import _described, _spelling, registry

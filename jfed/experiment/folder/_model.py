@@ -9,7 +9,8 @@ from typing import Any
 
 import jax
 
-from jfed import _torch, messages
+from jfed import messages
+from jfed._host import _torch
 from jfed._jax import unread
 from jfed._jax.equality.digest import digest
 from jfed._programs import _fixed

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.data._tables import _site_files
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values

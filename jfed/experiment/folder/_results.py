@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _stopwatch, report
+from jfed import report
+from jfed._host import _stopwatch
 from jfed._storage import _files
 from jfed.experiment.folder import _folder, _repeat
 from jfed.report import _attacks, _budgets, _captions, _columns, _figures, _layout, _numbers, _sensitivity, _tables

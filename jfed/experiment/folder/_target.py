@@ -3,7 +3,8 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _validate, report
+from jfed import report
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed._training import _choices
 from jfed.experiment._by_name import Values

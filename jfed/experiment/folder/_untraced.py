@@ -23,7 +23,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _marks, _origins, _torch
+from jfed._base import _marks, _origins
+from jfed._host import _torch
 from jfed._user_code import _variables
 from jfed.core import ClientWork
 from jfed.experiment import _described, _source_text

@@ -8,7 +8,7 @@ import types
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, Union, get_origin
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed._user_code import _variables
 from jfed.experiment import _described, _source_text
 

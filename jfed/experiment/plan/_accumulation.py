@@ -1,6 +1,6 @@
 """Reads `gradient_accumulation_steps` as nanoGPT and transformers mean it: it multiplies the batch."""
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment.plan._design import Design

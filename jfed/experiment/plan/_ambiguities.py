@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jfed import _marks, messages
+from jfed import messages
+from jfed._base import _marks
 from jfed.experiment import _by_name, _dp_fedavg
 from jfed.experiment.cell import Cell
 from jfed.experiment.plan import _inheriting

@@ -6,7 +6,8 @@ import math
 import numbers
 from collections.abc import Callable, Mapping, Sequence, Set
 
-from jfed import _validate, declare, messages
+from jfed import declare, messages
+from jfed._base import _validate
 from jfed.experiment import _bigram, _by_name, _dp_fedavg, _inheritance, registry
 from jfed.experiment._attacks import threat_model
 from jfed.experiment._by_name import Values

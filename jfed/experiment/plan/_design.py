@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.experiment import registry
 from jfed.experiment._by_name import Values
 from jfed.experiment.options import names

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, messages, sampling
+from jfed import messages, sampling
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.core import ClientWork, Sampler
 from jfed.experiment import _by_name

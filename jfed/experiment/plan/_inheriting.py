@@ -3,7 +3,8 @@
 import dataclasses
 from typing import NamedTuple
 
-from jfed import _marks, declare, messages
+from jfed import declare, messages
+from jfed._base import _marks
 from jfed._training import _declaration, _undeclared
 from jfed._training._declaration import Call
 from jfed.core import Algorithm

@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _marks, _validate, local, sampling
+from jfed import local, sampling
+from jfed._base import _marks, _validate
 from jfed.core import ClientWork, Sampler, Tree
 from jfed.experiment import _by_name, _optimizers, options, registry
 from jfed.experiment._by_name import Values

@@ -13,7 +13,8 @@ import os
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.experiment import _by_name, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.data import partitions

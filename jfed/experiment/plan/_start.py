@@ -10,7 +10,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _unread, messages, tree
+from jfed import messages, tree
+from jfed._base import _unread
 from jfed._storage import _files
 from jfed.core import Population, Tree
 from jfed.experiment import _described, kept

@@ -5,7 +5,8 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
-from jfed import _marks, _validate, declare
+from jfed import declare
+from jfed._base import _marks, _validate
 from jfed.experiment import _by_name
 from jfed.experiment._by_name import Values
 from jfed.experiment.cell import FUNCTIONS, Cell

@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jfed import _hub, _machine, _torch, _validate, models, tree
+from jfed import models, tree
+from jfed._base import _validate
+from jfed._host import _hub, _machine, _torch
 from jfed._storage import _files
 from jfed.models.pytorch import origin_of
 

@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import checkpoint, messages, report, tree
-from jfed._checkpoints import steps
 from jfed._distributed import _processes
-from jfed._offload.files import remove_abandoned
 from jfed._storage import _files
+from jfed._storage._checkpoints import steps
+from jfed._storage._offload.files import remove_abandoned
 from jfed._training import _chacha20
 from jfed.core import Algorithm, Tree
 from jfed.report._cells import last_round

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _validate, clients, messages, metrics, tree
+from jfed import clients, messages, metrics, tree
+from jfed._base import _validate
 from jfed._distributed import _closures, _processes
 from jfed._jax import bodies, unread
 from jfed._jax.equality.digest import digest

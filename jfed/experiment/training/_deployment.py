@@ -17,7 +17,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import checkpoint, messages, report
-from jfed._checkpoints import steps
+from jfed._storage._checkpoints import steps
 from jfed._training import _declaration
 from jfed.core import Algorithm, Population
 from jfed.data import Source

@@ -6,8 +6,8 @@ from typing import Any
 
 import jax
 
-from jfed import _hardware, _machine, _terminal
-from jfed._hardware import Accelerator
+from jfed._host import _hardware, _machine, _terminal
+from jfed._host._hardware import Accelerator
 from jfed.core import Tree
 from jfed.experiment._workloads.workload import Made
 from jfed.experiment.cell import Cell

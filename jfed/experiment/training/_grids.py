@@ -19,8 +19,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, clients, mesh, report
+from jfed import clients, mesh, report
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._programs import _inventory
 from jfed._storage import _files
 from jfed._training import _declaration

@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.experiment import _by_name
 from jfed.experiment.cell import Cell
 from jfed.experiment.options import OPTIONS

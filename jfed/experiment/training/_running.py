@@ -9,8 +9,10 @@ from typing import Any
 
 from jax.sharding import Mesh
 
-from jfed import _machine, _sizes, _stopwatch, mesh, messages, report
+from jfed import mesh, messages, report
+from jfed._base import _sizes
 from jfed._distributed import _processes
+from jfed._host import _machine, _stopwatch
 from jfed._training import _whole_batches
 from jfed.experiment.folder import _facts, _folder, _logs
 from jfed.experiment.training import _grids, _keeping, _reuse, _seeds, _training

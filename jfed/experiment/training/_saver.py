@@ -13,10 +13,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, _offload, _stopwatch, checkpoint, messages
-from jfed._checkpoints import shards, steps
+from jfed import checkpoint, messages
 from jfed._distributed import _processes, _sigterm
-from jfed._storage import _files
+from jfed._host import _machine, _stopwatch
+from jfed._storage import _files, _offload
+from jfed._storage._checkpoints import shards, steps
 from jfed.core import Tree
 from jfed.experiment.training._beginning import is_large
 from jfed.run.client_state import of_clients, to_save

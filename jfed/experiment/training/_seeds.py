@@ -20,8 +20,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jfed import _machine, clients, messages, tree
+from jfed import clients, messages, tree
 from jfed._distributed import _processes, _sigterm
+from jfed._host import _machine
 from jfed._jax import bodies
 from jfed._programs._inventory import multiplications
 from jfed._training import _choices

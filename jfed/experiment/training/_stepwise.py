@@ -17,8 +17,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine, _marks, mesh
+from jfed import mesh
+from jfed._base import _marks
 from jfed._cpu import _cores
+from jfed._host import _machine
 from jfed._programs import _executables
 from jfed.core import Algorithm, Sampler, Tree
 from jfed.data.source import Source

@@ -5,8 +5,10 @@ from collections.abc import Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jfed import _machine, _origins, _sizes, _stopwatch, messages, report
+from jfed import messages, report
+from jfed._base import _origins, _sizes
 from jfed._distributed import _processes
+from jfed._host import _machine, _stopwatch
 from jfed._programs._fixed import Fixed
 from jfed._training import _effects
 from jfed.experiment._protections import secret

@@ -11,10 +11,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _unread, checkpoint, clients, mesh, messages, models, report, tree
-from jfed._checkpoints import steps
+from jfed import checkpoint, clients, mesh, messages, models, report, tree
+from jfed._base import _unread
 from jfed._distributed import _processes
+from jfed._host import _machine
 from jfed._storage import _files
+from jfed._storage._checkpoints import steps
 from jfed._training import _declaration
 from jfed.clients.sharded import over_devices
 from jfed.core import Algorithm, Tree

@@ -16,8 +16,8 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _origins
 from jfed import mesh as meshes
+from jfed._base import _axis, _origins
 from jfed._distributed import _explicit
 from jfed.core import Tree
 from jfed.gossip.mix.weights import Mixer, Mixing, Weights, column, decoded, senders

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 from jfed.gossip.topology import graph
 from jfed.gossip.topology.graph import LARGE, Topology, metropolis, push, uniform

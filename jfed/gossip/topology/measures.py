@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.gossip.topology import graph
 from jfed.gossip.topology.graph import LARGE, Topology, matrices, peers, period, reaches_all
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.gossip.topology.graph import Entries, Topology, of_entries, of_slots, peers
 from jfed.gossip.topology.kinds import generator
 

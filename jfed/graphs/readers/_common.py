@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _torch, messages
+from jfed import messages
+from jfed._host import _torch
 from jfed._training import _labels
 from jfed.data import _classes
 from jfed.data._tables import _limits

@@ -6,7 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.graphs.graph import Graph
 from jfed.graphs.readers import _common, arrays
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate, messages
+from jfed import messages
+from jfed._base import _validate
 from jfed.data import _classes, table
 from jfed.data._tables import _cells, _frames, _names
 from jfed.graphs.graph import Graph

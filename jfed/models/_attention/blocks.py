@@ -14,7 +14,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.random import threefry2x32_p
 
-from jfed import _axis, _machine, _tracing, messages
+from jfed import messages
+from jfed._base import _axis, _tracing
+from jfed._host import _machine
 
 _QUERIES = 512  # of a block on an accelerator; a sequence with no more is short
 _QUERIES_ON_CPU = 128  # whose scores stay in its caches

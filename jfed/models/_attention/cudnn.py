@@ -13,7 +13,8 @@ import jax.export
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _axis, _tracing, messages
+from jfed import messages
+from jfed._base import _axis, _tracing
 from jfed.models._attention import limits, primitives
 from jfed.models._attention.standard import Standard, in_blocks
 

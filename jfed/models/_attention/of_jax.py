@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed._jax import compatibility
 from jfed.models._attention.limits import Hidden
 from jfed.models._attention.operation import attend

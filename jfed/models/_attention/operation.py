@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 import jax
 import jax.export
 
-from jfed import _axis, _tracing
+from jfed._base import _axis, _tracing
 from jfed._jax import programs
 from jfed.models._attention import blocks, cudnn, limits
 from jfed.models._attention.standard import Standard

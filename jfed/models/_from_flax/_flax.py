@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed._validate import takes
+from jfed._base._validate import takes
 from jfed.core import Tree
 
 _IN_TRAINING = {

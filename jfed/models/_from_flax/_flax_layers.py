@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed.core import Tree
 from jfed.models._from_flax import _flax
 from jfed.models._inner import labels, methods

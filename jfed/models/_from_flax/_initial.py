@@ -19,7 +19,8 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.extend.random import threefry2x32_p
 
-from jfed import _machine, _marks, _validate
+from jfed._base import _marks, _validate
+from jfed._host import _machine
 from jfed._jax import bodies, compatibility, dataflow, operations, programs
 from jfed.core import Tree
 

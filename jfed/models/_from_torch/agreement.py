@@ -20,7 +20,8 @@ from typing import Any
 import jax
 import torch
 
-from jfed import _torch, messages
+from jfed import messages
+from jfed._host import _torch
 from jfed.models._from_torch import exporting, lines, trial
 from jfed.models._from_torch.graph import Graph
 from jfed.models._from_torch.replay import Replay

@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import torch
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.core import Tree
 from jfed.models._from_torch import lines
 

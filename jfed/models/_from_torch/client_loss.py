@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _stopwatch, _torch
+from jfed._host import _stopwatch, _torch
 from jfed._training import _whole_batches
 from jfed._user_code import _python_state, _variables
 from jfed.core import Tree

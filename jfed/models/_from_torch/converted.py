@@ -16,8 +16,10 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _cpu, _reverse, _stopwatch, _torch, _tracing, _validate, messages, tree
+from jfed import _cpu, _reverse, messages, tree
+from jfed._base import _tracing, _validate
 from jfed._distributed import _closures
+from jfed._host import _stopwatch, _torch
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models._attention import of_jax

@@ -12,7 +12,8 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from jfed import _torch, _validate
+from jfed._base import _validate
+from jfed._host import _torch
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.models._from_torch import exporting, graph, initial, lines, probe

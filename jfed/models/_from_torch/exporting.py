@@ -18,7 +18,7 @@ from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 from torch.nn import functional
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from jfed import _machine, _torch
+from jfed._host import _machine, _torch
 from jfed.models._from_torch import lines
 
 DEPENDS_ON_DATA = (

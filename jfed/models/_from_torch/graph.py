@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import torch
 from torch.fx import Node
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.models import layers
 from jfed.models._from_torch import exporting, lines, recording
 from jfed.models._from_torch.exporting import held_by, tensors_of

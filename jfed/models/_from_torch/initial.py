@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from jfed import _torch, messages
+from jfed import messages
+from jfed._host import _torch
 from jfed.models._from_torch import exporting, sharing
 
 _SAMPLE = 2**16  # entries of a tensor that are compared with a new draw

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from jfed import _machine
+from jfed._host import _machine
 
 
 def of_timm(name: str, classes: int, shape: Sequence[int], options: dict[str, Any]) -> torch.nn.Module:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from jfed import _validate
+from jfed._base import _validate
 
 _KIT = f"{Path(__file__).parents[2]}{os.sep}"
 _TORCH = f"{Path(torch.__file__).parent}{os.sep}"

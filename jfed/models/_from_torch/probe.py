@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.models._from_torch import exporting, initial, lines
 
 _BY_DETACH = (

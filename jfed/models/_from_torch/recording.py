@@ -19,7 +19,7 @@ from torch.fx import Node
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from jfed import _machine, _torch
+from jfed._host import _machine, _torch
 from jfed.models._from_torch import exporting
 from jfed.models._from_torch.exporting import Caller, Program
 

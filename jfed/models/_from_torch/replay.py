@@ -17,7 +17,7 @@ from torch.fx import Node
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.models._from_torch import exporting
 from jfed.models._from_torch.graph import Graph
 

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import torch
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.models._from_torch import agreement, calling, probe
 from jfed.models._inner import labels, methods
 

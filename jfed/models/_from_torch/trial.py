@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import torch
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.models._from_torch import exporting, initial
 from jfed.models._from_torch.replay import Replay, SameDraws
 

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models._inner import labels, reading

@@ -16,7 +16,8 @@ import numpy as np
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _tracing, tree
+from jfed import tree
+from jfed._base import _tracing
 from jfed._jax import axes, operations
 from jfed.core import Tree
 

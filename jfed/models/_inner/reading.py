@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
 
-from jfed import _cpu, _tracing
+from jfed import _cpu
+from jfed._base import _tracing
 from jfed._jax import bodies, operations, programs
 from jfed.core import Tree
 from jfed.models._inner import labels

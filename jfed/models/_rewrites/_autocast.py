@@ -27,7 +27,7 @@ from jax.custom_derivatives import SymbolicZero
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed._gpu import rewriting
 from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.axes import Operation

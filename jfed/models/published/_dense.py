@@ -12,7 +12,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from jfed import _hub
+from jfed._host import _hub
 from jfed.models.published import _weights
 from jfed.models.published._architecture import ACTIVATIONS
 

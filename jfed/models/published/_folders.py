@@ -7,7 +7,8 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from jfed import _hub, messages
+from jfed import messages
+from jfed._host import _hub
 
 PREVIOUS_MODEL, PREVIOUS_ADAPTER = "previous_model", "previous_adapter"
 

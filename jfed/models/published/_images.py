@@ -11,7 +11,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _hub
 from jfed.models.published._architecture import Architecture
 from jfed.tree import wide
 

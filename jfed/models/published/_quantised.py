@@ -16,7 +16,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine, tree
+from jfed import tree
+from jfed._host import _machine
 from jfed.core import Tree
 
 FROZEN = (

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.interface import Model, classifier

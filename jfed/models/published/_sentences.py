@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _hub, messages
+from jfed import messages
+from jfed._host import _hub
 from jfed.models.published import _dense
 from jfed.models.published._architecture import Tokens
 from jfed.tree import wide

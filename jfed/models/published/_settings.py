@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.models.published._architecture import Architecture
 
 Config = dict[str, Any]

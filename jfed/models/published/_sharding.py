@@ -13,7 +13,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _unread, messages
+from jfed import messages
+from jfed._base import _unread
 from jfed._distributed import _explicit, _processes
 from jfed._jax.equality.arrays import fetched
 from jfed.core import Tree

@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _machine, _terminal, _unread
+from jfed._base import _unread
 from jfed._distributed import _processes
+from jfed._host import _hub, _machine, _terminal
 from jfed.models.published import _quantised, _sharding, kinds
 from jfed.models.published._architecture import CLASSIFIERS, Architecture
 from jfed.models.published._settings import Config

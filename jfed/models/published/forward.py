@@ -30,7 +30,8 @@ import jax.export
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jfed import _machine, _tracing
+from jfed._base import _tracing
+from jfed._host import _machine
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.models import layers

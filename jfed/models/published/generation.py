@@ -12,9 +12,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate
+from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._gpu import compiler
+from jfed._host import _hub
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models.parts import Part, published

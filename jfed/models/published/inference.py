@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _hub, _terminal, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._gpu import compiler
+from jfed._host import _hub, _terminal
 from jfed.core import Tree
 from jfed.models.parts import Part, published
 from jfed.models.published import _sentences, _sharding, forward

@@ -7,7 +7,7 @@ import collections
 from collections.abc import Callable
 from typing import NamedTuple
 
-from jfed import _hub
+from jfed._host import _hub
 from jfed.models.published import _settings
 from jfed.models.published._architecture import ACTIVATIONS, Architecture
 from jfed.models.published._settings import Config

@@ -14,9 +14,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _hub, _unread, _validate, messages, tree
 from jfed import mesh as meshes
+from jfed import messages, tree
+from jfed._base import _unread, _validate
 from jfed._distributed import _explicit
+from jfed._host import _hub
 from jfed.core import Tree
 from jfed.models.published import (
     _folders,

@@ -14,7 +14,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _machine, _validate, tree
+from jfed import tree
+from jfed._base import _validate
+from jfed._host import _hub, _machine
 from jfed._storage import _formats
 from jfed.core import Tree
 from jfed.models import parts

@@ -17,8 +17,10 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _hub, _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._distributed import _processes
+from jfed._host import _hub
 from jfed._storage import _files, _formats
 from jfed.core import Tree
 from jfed.models.parts import Part, published

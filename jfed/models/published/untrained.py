@@ -15,7 +15,9 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _hub, _validate, tree
+from jfed import tree
+from jfed._base import _validate
+from jfed._host import _hub
 from jfed._storage import _files
 from jfed.core import Tree
 from jfed.models.published import _weights, kinds

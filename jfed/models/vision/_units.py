@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _reverse, _validate
-from jfed._xla_cpu import computed_once
+from jfed import _reverse
+from jfed._base import _marks, _validate
+from jfed._host._xla_cpu import computed_once
 from jfed.core import Tree
 from jfed.models import layers
 from jfed.models._inner import labels

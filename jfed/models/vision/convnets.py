@@ -10,7 +10,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _origins, _validate
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model

@@ -11,7 +11,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _origins, _validate
+from jfed import _cpu
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models._conv_ways import LAYOUT

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import jax
 
-from jfed import _origins
+from jfed._base import _origins
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models.interface import Model

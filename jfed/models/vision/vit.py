@@ -9,7 +9,8 @@ Notation: B images, T tokens (the class token and one for each patch), D the wid
 import jax
 import jax.numpy as jnp
 
-from jfed import _cpu, _origins, _validate
+from jfed import _cpu
+from jfed._base import _origins, _validate
 from jfed.core import Tree
 from jfed.models import layers, submodels
 from jfed.models._attention import of_jax

@@ -8,7 +8,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _machine, _validate, tree
+from jfed import tree
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.parallel._traced import cuts as cutting
 from jfed.parallel._traced.request import Request, another_mesh, divisors, matching
 from jfed.parallel._traced.stacks import Rows

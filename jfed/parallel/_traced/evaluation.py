@@ -18,8 +18,9 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _cpu, _tracing, _validate, tree
+from jfed import _cpu, tree
 from jfed import mesh as meshes
+from jfed._base import _tracing, _validate
 from jfed._distributed import _virtual
 from jfed._gpu import compiler
 from jfed._jax import programs

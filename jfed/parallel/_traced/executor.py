@@ -15,8 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _cpu, _machine
-from jfed._axis import permute
+from jfed import _cpu
+from jfed._base._axis import permute
+from jfed._host import _machine
 from jfed.core import Tree
 from jfed.parallel._traced.packing import Buffers, Packing
 from jfed.parallel._traced.stages import Stage

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _display, _terminal
+from jfed._host import _display, _terminal
 from jfed._programs import _memory
 from jfed._training import _declaration
 from jfed.core import Algorithm, Tree

@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Var
 
-from jfed import _unread, _validate, tree
+from jfed import tree
+from jfed._base import _unread, _validate
 from jfed._jax import dataflow, programs
 from jfed._training import _keys
 from jfed.core import Tree

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _machine
+from jfed._host import _machine
 
 _LONGEST = 2**31 - 1  # entries of a buffer, whose offsets are int32
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._jax import bodies, kernels, operations, passes, programs
 from jfed._jax.dataflow import variables
 from jfed._programs._inventory import multiplications

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _marks, _tracing, messages, statistics
+from jfed import messages, statistics
+from jfed._base import _marks, _tracing
 from jfed._jax import bodies, dataflow, passes
 from jfed._jax.programs import are_arrays
 from jfed.core import Tree

@@ -10,7 +10,8 @@ from typing import Any
 
 from jax.extend.core import ClosedJaxpr
 
-from jfed import _machine, _tracing
+from jfed._base import _tracing
+from jfed._host import _machine
 from jfed._jax import operations
 from jfed._programs import _buffers
 from jfed._programs._buffers import Need

@@ -9,7 +9,8 @@ import jax
 import optax
 from jax.sharding import Mesh
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.parallel.replicated import _workers
 from jfed.parallel.schedules import Schedule

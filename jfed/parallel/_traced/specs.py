@@ -8,7 +8,8 @@ import jax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _tracing, _validate, messages, tree
+from jfed import messages, tree
+from jfed._base import _tracing, _validate
 from jfed.core import Tree
 from jfed.models.losses import cross_entropy
 from jfed.parallel._traced import tensor, tracing

@@ -17,9 +17,10 @@ import numpy as np
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _cpu, _validate
+from jfed import _cpu
 from jfed import mesh as meshes
 from jfed import tree as trees
+from jfed._base import _validate
 from jfed._jax import programs
 from jfed.core import Tree
 from jfed.parallel._traced import splits, stacks

@@ -11,7 +11,7 @@ from jax.extend.core import ClosedJaxpr
 
 from jfed import _cpu, messages, tree
 from jfed import mesh as meshes
-from jfed._axis import permute
+from jfed._base._axis import permute
 from jfed._jax import bodies, kernels
 from jfed._jax.programs import run
 from jfed.collectives import _buckets

@@ -9,9 +9,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jfed import _machine, _reverse
+from jfed import _reverse
 from jfed import mesh as meshes
 from jfed._distributed import _virtual
+from jfed._host import _machine
 from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import plan as planning

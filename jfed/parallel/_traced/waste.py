@@ -5,7 +5,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from jfed import _terminal, messages
+from jfed import messages
+from jfed._host import _terminal
 from jfed.parallel._traced import cuts
 from jfed.parallel._traced.plan import Plan
 from jfed.parallel._traced.request import Request, another_mesh

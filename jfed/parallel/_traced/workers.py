@@ -16,9 +16,9 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _validate
 from jfed import mesh as meshes
 from jfed import tree as trees
+from jfed._base import _validate
 from jfed._jax import programs
 from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree

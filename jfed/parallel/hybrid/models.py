@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jfed import _axis, _validate
+from jfed._base import _axis, _validate
 from jfed._user_code._values import has_value
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import assembled, gathered

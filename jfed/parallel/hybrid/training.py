@@ -12,9 +12,10 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
-from jfed import _reverse, _validate, mesh, statistics
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import _reverse, mesh, statistics
+from jfed._base import _validate
 from jfed._distributed import _explicit
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _optimizer
 from jfed._training._keys import portable
 from jfed.core import Algorithm, Tree

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
-from jfed import _axis, _tracing
+from jfed._base import _axis, _tracing
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed.core import Tree
 

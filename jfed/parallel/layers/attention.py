@@ -30,7 +30,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._axis import permute, shifted, with_gradient
+from jfed._base._axis import permute, shifted, with_gradient
 from jfed.core import Tree
 from jfed.models._attention import Standard, attend, blocks
 from jfed.models._attention.standard import formula as standard_formula

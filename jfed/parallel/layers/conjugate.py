@@ -30,7 +30,7 @@ from typing import Any
 import jax
 from jax import lax
 
-from jfed import _axis
+from jfed._base import _axis
 from jfed._distributed._varying import as_invariant
 from jfed.core import Tree
 from jfed.parallel.layers import _transposes

@@ -24,7 +24,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._user_code._values import has_value
 from jfed.core import Tree
 from jfed.parallel.layers.conjugate import copied, exchanged, size, summed

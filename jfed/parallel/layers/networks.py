@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate, tensor
 from jfed.parallel.layers._sizes import check_split

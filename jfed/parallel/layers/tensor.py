@@ -24,7 +24,8 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis, _reverse
+from jfed import _reverse
+from jfed._base import _axis
 from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree

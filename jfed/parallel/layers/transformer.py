@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.models._attention import of_jax

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from jfed import _machine, _terminal, messages, tree
-from jfed._hardware import Accelerator
+from jfed import messages, tree
+from jfed._host import _machine, _terminal
+from jfed._host._hardware import Accelerator
 from jfed._programs._buffers import Need
 from jfed.core import Algorithm, Tree
 from jfed.parallel.mesh._forecast import Forecast, Time, accelerator_for, bandwidth

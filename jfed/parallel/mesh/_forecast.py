@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr
 
-from jfed import _hardware, _machine, _unread, tree
-from jfed._hardware import Accelerator, Rates
+from jfed import tree
+from jfed._base import _unread
+from jfed._host import _hardware, _machine
+from jfed._host._hardware import Accelerator, Rates
 from jfed._jax import bodies, operations
 from jfed._programs import _buffers, _inventory
 from jfed._programs._buffers import Need

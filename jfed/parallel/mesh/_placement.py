@@ -13,7 +13,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _reverse, _validate
+from jfed import _reverse
+from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.core import Tree

@@ -9,7 +9,7 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jfed import tree
-from jfed._hardware import Accelerator
+from jfed._host._hardware import Accelerator
 from jfed._jax import bodies
 from jfed._programs import _buffers
 from jfed._programs._buffers import Need

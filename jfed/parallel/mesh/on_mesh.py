@@ -30,9 +30,11 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _machine, _reverse, _validate, statistics
+from jfed import _reverse, statistics
 from jfed import mesh as meshes
+from jfed._base import _validate
 from jfed._distributed import _explicit
+from jfed._host import _machine
 from jfed._jax import bodies
 from jfed._training import _optimizer
 from jfed._user_code._values import has_value

@@ -17,8 +17,9 @@ import optax
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _reverse, _validate
+from jfed import _reverse
 from jfed import mesh as meshes
+from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree

@@ -10,8 +10,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
-from jfed import _axis
 from jfed import mesh as meshes
+from jfed._base import _axis
 from jfed._distributed import _explicit
 from jfed._gpu import compiler
 from jfed.core import Tree

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
-from jfed import _axis, _validate, statistics
+from jfed import statistics
+from jfed._base import _axis, _validate
 from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.dataflow import Dataflow, variables
 from jfed._jax.operations import Kind

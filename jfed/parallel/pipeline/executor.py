@@ -19,9 +19,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _axis, _machine, _reverse, statistics
-from jfed._axis import shifted
+from jfed import _reverse, statistics
+from jfed._base import _axis
+from jfed._base._axis import shifted
 from jfed._distributed import _varying
+from jfed._host import _machine
 from jfed._jax import bodies
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts

@@ -26,7 +26,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed._axis import typed_like
+from jfed._base._axis import typed_like
 from jfed._training import _optimizer
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Parts

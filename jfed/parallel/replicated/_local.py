@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _validate, statistics, tree
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import statistics, tree
+from jfed._base import _validate
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 from jfed.parallel.replicated import _losses, _workers

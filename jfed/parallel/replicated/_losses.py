@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed.core import Tree

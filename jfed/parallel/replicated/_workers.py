@@ -16,9 +16,10 @@ import optax
 from jax import lax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from jfed import _axis, _marks, _reverse, _validate, mesh
-from jfed._checkpoints.additions import Addition
+from jfed import _reverse, mesh
+from jfed._base import _axis, _marks, _validate
 from jfed._distributed import _explicit, _varying, _virtual
+from jfed._storage._checkpoints.additions import Addition
 from jfed._training import _keys, _optimizer
 from jfed.collectives import _buckets, _own, all_reduced, compressed, dedicated_servers_all_reduce
 from jfed.compress.drawn import sender_for

@@ -20,10 +20,11 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
-from jfed import _marks, _validate, shuffle, statistics, tree
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import shuffle, statistics, tree
+from jfed._base import _marks, _validate
 from jfed._distributed import _explicit
 from jfed._jax import passes
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _optimizer
 from jfed.collectives import _buckets
 from jfed.core import Algorithm, Population, Tree

@@ -21,9 +21,10 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _validate, compress, tree
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import compress, tree
+from jfed._base import _validate
 from jfed._distributed import _explicit
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _declaration, _optimizer
 from jfed._user_code._values import has_value
 from jfed.core import Algorithm, Tree

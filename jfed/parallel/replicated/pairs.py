@@ -16,9 +16,10 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _axis, _reverse, _validate, tree
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import _reverse, tree
+from jfed._base import _axis, _validate
 from jfed._distributed import _explicit
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _declaration, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.replicated import _local, _workers

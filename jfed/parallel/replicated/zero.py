@@ -24,11 +24,13 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _machine, _reverse, _validate, statistics
-from jfed._axis import cut, joined, uncut
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import _reverse, statistics
+from jfed._base import _validate
+from jfed._base._axis import cut, joined, uncut
 from jfed._distributed import _explicit
+from jfed._host import _machine
 from jfed._jax import passes, programs
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._elementwise import on_parts

@@ -9,7 +9,7 @@ forward pass and of its gradients of input and weights.
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.parallel.schedules.table import (
     BACKWARD,
     FORWARD,

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 
 IDLE, FORWARD, BACKWARD, INPUT_GRADIENT, WEIGHT_GRADIENT = range(5)
 """An operation of a pipeline schedule, as its tables number them."""

@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _validate, mesh, statistics, tree
+from jfed import mesh, statistics, tree
+from jfed._base import _validate
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 from jfed.parallel.pipeline.weights import read, written

@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._programs import _nan
 from jfed._training import _clock, _keys
 from jfed.availability import Duration

@@ -24,10 +24,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _reverse, _validate, tree
-from jfed._checkpoints.workers import has_rows_for_workers
+from jfed import _reverse, tree
+from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._programs import _nan
+from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel.server import _server

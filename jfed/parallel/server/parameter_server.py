@@ -24,7 +24,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _cpu, _validate, mesh, messages
+from jfed import _cpu, mesh, messages
+from jfed._base import _validate
 from jfed._distributed import _transport
 from jfed._gpu import compiler
 from jfed._training import _optimizer

@@ -20,7 +20,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _machine, _validate
+from jfed._base import _validate
+from jfed._host import _machine
 from jfed.privacy.secagg import secrets
 
 _REVEALED = 2.0**-40  # probability that some neighbourhood has t corrupt clients

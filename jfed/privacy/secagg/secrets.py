@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 
 _PRIMITIVES = "cryptography.hazmat.primitives"
 

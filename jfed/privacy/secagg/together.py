@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed.privacy.secagg import protocol
 from jfed.privacy.secagg.protocol import Client, Plan, Server, graph, plan
 

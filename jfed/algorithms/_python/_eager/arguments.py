@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _torch, _validate
+from jfed._base import _validate
+from jfed._host import _torch
 from jfed.algorithms._python._arrays import Arrays, copied
 from jfed.algorithms._python._eager import datasets, devices
 from jfed.algorithms._python._eager.state import Stored

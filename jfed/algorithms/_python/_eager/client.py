@@ -10,7 +10,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _torch, _validate, messages
+from jfed import messages
+from jfed._base import _validate
+from jfed._host import _torch
 from jfed._storage import _snapshots
 from jfed._training import _declaration
 from jfed._user_code import _variables

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed.core import Tree
 from jfed.models._inner import methods
 from jfed.models.interface import as_model

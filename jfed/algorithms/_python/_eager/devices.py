@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from jfed import _torch
+from jfed._host import _torch
 
 
 def best() -> Any:

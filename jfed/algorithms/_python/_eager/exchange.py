@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, tree
+from jfed import tree
+from jfed._base import _marks
 from jfed._training import _effects, _exchanges, _keys
 from jfed.algorithms._builder._at_client import AtClient
 from jfed.algorithms._python import _arrays

@@ -13,7 +13,7 @@ import types
 from collections.abc import Set
 from typing import Any, NamedTuple
 
-from jfed import _torch
+from jfed._host import _torch
 
 
 class Checksum(NamedTuple):

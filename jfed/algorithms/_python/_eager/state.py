@@ -17,7 +17,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jfed import _torch
+from jfed._host import _torch
 from jfed._storage import _snapshots
 from jfed._user_code import _variables
 from jfed.algorithms._python._eager import remade

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, data, messages
+from jfed import data, messages
+from jfed._base import _validate
 from jfed._training import _columns, _labels
 from jfed.core import Population
 from jfed.data import _classes, _hugging_face

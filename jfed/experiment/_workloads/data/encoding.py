@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._storage import _files, _formats
 from jfed.experiment._workloads.data.record import Data
 from jfed.report._folder import _plain

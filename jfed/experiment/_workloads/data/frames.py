@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed.data._tables import _libraries, _site_files
 from jfed.data._tables._libraries import is_frame
 from jfed.experiment._workloads.data import libsvm

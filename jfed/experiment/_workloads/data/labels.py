@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, data, graphs, messages
+from jfed import data, graphs, messages
+from jfed._base import _validate
 from jfed._training import _labels
 from jfed._training._linked import store_of
 from jfed.core import Population, Tree

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from jfed import _machine, data
+from jfed import data
+from jfed._host import _machine
 from jfed.experiment._by_name import Values
 
 if TYPE_CHECKING:  # the readers load on first use

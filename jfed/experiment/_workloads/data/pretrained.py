@@ -10,7 +10,9 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from jfed import _hub, _validate, messages, models
+from jfed import messages, models
+from jfed._base import _validate
+from jfed._host import _hub
 from jfed._storage import _files
 from jfed.experiment import _by_name, _spelling, registry
 from jfed.models.published import loading

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _torch, data, messages, models
+from jfed import data, messages, models
+from jfed._host import _torch
 from jfed.core import Population, Tree
 from jfed.models.pytorch import logits_among
 

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import jax
 import numpy as np
 
-from jfed import _validate, data, messages
+from jfed import data, messages
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed._training import _labels
 from jfed.core import Population, Tree

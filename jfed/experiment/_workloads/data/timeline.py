@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate, data, messages
+from jfed import data, messages
+from jfed._base import _validate
 from jfed.availability._timeline import Timeline
 from jfed.core import Population, Tree
 from jfed.data import _parts

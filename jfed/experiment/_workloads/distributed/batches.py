@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import _machine, _marks, _unread, _validate, declare, mesh, tree
+from jfed import declare, mesh, tree
+from jfed._base import _marks, _unread, _validate
 from jfed._distributed import _processes, _virtual
+from jfed._host import _machine
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Population, Sampler, Tree
 from jfed.experiment import _by_name, _local_strategies, _strategies, registry

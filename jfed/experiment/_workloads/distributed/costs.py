@@ -16,8 +16,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _cpu, _machine, _stopwatch, parallel, tree
+from jfed import _cpu, parallel, tree
 from jfed._gpu import compiler
+from jfed._host import _machine, _stopwatch
 from jfed._jax import bodies
 from jfed._training import _declaration
 from jfed.analysis import count, network

@@ -5,7 +5,8 @@ from typing import Any
 
 import jax
 
-from jfed import _terminal, tree
+from jfed import tree
+from jfed._host import _terminal
 from jfed.experiment._workloads.distributed import costs
 from jfed.parallel.mesh._choosing import Choice, fix
 from jfed.parallel.mesh._forecast import Forecast, accelerator_for

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _unread, _validate
+from jfed._base import _unread, _validate
 from jfed._training import _declaration, _optimizer
 from jfed.core import Algorithm, Population, Tree
 from jfed.experiment._workloads.clients import examples_of, length

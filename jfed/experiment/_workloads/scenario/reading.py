@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed.availability.stages import Stages
 from jfed.core import Population, Tree
 from jfed.data._classes import AS_LABEL

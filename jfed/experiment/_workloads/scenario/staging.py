@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, availability, models
+from jfed import availability, models
+from jfed._base import _marks, _validate
 from jfed._training._declaration import wrapped
 from jfed.availability.stages import Stages
 from jfed.core import Algorithm, Cohort, Population, Tree

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate, data, messages
+from jfed import data, messages
+from jfed._base import _validate
 from jfed._storage import _files
 from jfed.data import _corpus, _splits
 from jfed.experiment import _by_name

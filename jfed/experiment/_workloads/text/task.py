@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from jfed import _validate, clients, declare, models, report, tree
+from jfed import clients, declare, models, report, tree
 from jfed import mesh as meshes
+from jfed._base import _validate
 from jfed._training import _declaration
 from jfed.core import Algorithm, Population, Sampler, Tree
 from jfed.data.source import Source

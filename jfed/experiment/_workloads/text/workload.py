@@ -16,7 +16,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _marks, _validate, data, declare, parallel
+from jfed import data, declare, parallel
+from jfed._base import _marks, _validate
 from jfed._distributed import _processes
 from jfed._training import _declaration
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Sampler, Tree

@@ -14,9 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _validate, tree
+from jfed import tree
+from jfed._base import _validate
 from jfed._distributed import _closures, _explicit
-from jfed._offload.files import File, Folder
+from jfed._storage._offload.files import File, Folder
 from jfed.core import Tree
 
 CHUNK = 2**27

@@ -9,8 +9,8 @@ import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 
-from jfed import _marks
-from jfed._records import Record
+from jfed._base import _marks
+from jfed._base._records import Record
 
 
 class _Listener(NamedTuple):

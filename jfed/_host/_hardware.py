@@ -31,8 +31,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
-from jfed import _machine, _tracing, messages
+from jfed import messages
+from jfed._base import _tracing
 from jfed._distributed import _processes
+from jfed._host import _machine
 
 _OF_A_GPU = 0.75  # the share of its memory that JAX takes by default
 _GIB = 2**30

@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jfed import _validate
-from jfed._hub.files import VOCABULARIES, settings, text
+from jfed._base import _validate
+from jfed._host._hub.files import VOCABULARIES, settings, text
 
 Json = dict[str, Any]
 

@@ -25,7 +25,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _machine
+from jfed._host import _machine
 from jfed._jax import programs
 from jfed.core import Tree
 

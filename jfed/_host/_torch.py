@@ -11,7 +11,7 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jfed import _machine
+from jfed._host import _machine
 
 _OF_WRAPPERS = ("module.", "_orig_mod.")
 _drawing = threading.RLock()

@@ -20,7 +20,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from jfed import _tracing
+from jfed._base import _tracing
 from jfed._storage import _files
 
 if TYPE_CHECKING:

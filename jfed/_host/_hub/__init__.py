@@ -1,7 +1,7 @@
 """The files of a pretrained model: where they are, and what they tell both the model and its tokenizer."""
 
-from jfed._hub.download import folder
-from jfed._hub.files import (
+from jfed._host._hub.download import folder
+from jfed._host._hub.files import (
     ADAPTED_CONFIG,
     ADAPTER,
     EXTRA,
@@ -17,7 +17,7 @@ from jfed._hub.files import (
     settings,
     text,
 )
-from jfed._hub.vocabulary import (
+from jfed._host._hub.vocabulary import (
     End,
     Vocabulary,
     all_ends,

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from jfed import _machine, _tracing
+from jfed._base import _tracing
+from jfed._host import _machine
 
 SHARES = (1.0, 7 / 8, 3 / 4, *(2.0**-i for i in range(1, 13)))
 """Of the clients that have at least the sizes of a `Spread`."""

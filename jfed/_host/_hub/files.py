@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from jfed import _validate
+from jfed._base import _validate
 from jfed._storage import _files
 
 EXTRA = "pretrained"

@@ -42,7 +42,7 @@ def bits(words: jax.Array, shape: tuple[int, ...], *, first: int = 0, stream: in
 def uniform(words: jax.Array, shape: tuple[int, ...], *, first: int = 0, stream: int = 0) -> jax.Array:
     """float32 of the shape, uniform in [0, 1), as `bits`.
 
-    >>> from jfed import _noise
+    >>> from jfed._base import _noise
     >>> print(_noise.uniform(_noise.words(jax.random.key(0)), (4, 10**5)).mean(1).round(2))
     [0.5 0.5 0.5 0.5]
     """

@@ -8,8 +8,9 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from jfed import _machine, messages
-from jfed._hub.files import EXTRA, WEIGHTS
+from jfed import messages
+from jfed._host import _machine
+from jfed._host._hub.files import EXTRA, WEIGHTS
 from jfed._storage import _files
 
 _PATIENCE = 20  # seconds for the hub's first answer

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from jfed import _status_line
+from jfed._host import _status_line
 
 ACTIVITIES = ("starting", "reading", "converting", "checking", "compiling", "training", "saving")
 _PATIENCE = 1.5  # seconds of silence, after which the current activity is named

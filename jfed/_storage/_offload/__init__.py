@@ -9,8 +9,8 @@ saving    the files of a checkpoint
 format 2.
 """
 
-from jfed._offload.files import Folder
-from jfed._offload.store import Offloaded, as_shapes, holds, offloaded, stores
-from jfed._offload.window import by_chunks, call, mean, program
+from jfed._storage._offload.files import Folder
+from jfed._storage._offload.store import Offloaded, as_shapes, holds, offloaded, stores
+from jfed._storage._offload.window import by_chunks, call, mean, program
 
 __all__ = ["Folder", "Offloaded", "as_shapes", "by_chunks", "call", "holds", "mean", "offloaded", "program", "stores"]

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.custom_derivatives import SymbolicZero
 
-from jfed import _axis, _validate
+from jfed._base import _axis, _validate
 from jfed._jax import bodies, compatibility
 from jfed.core import Tree
 

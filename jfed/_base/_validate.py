@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from jfed import _interrupts, _torch
-from jfed._records import Record
+from jfed._base._records import Record
+from jfed._host import _interrupts, _torch
 
 EXAMPLES: contextvars.ContextVar[Any] = contextvars.ContextVar("examples", default=None)
 """The examples of the program that is being called. Its trace sees no values, so it looks for wrong labels here."""

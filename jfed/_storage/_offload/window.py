@@ -22,7 +22,7 @@ from jfed import tree
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._jax import bodies, programs
-from jfed._offload.store import Offloaded, check_not_traced, stores
+from jfed._storage._offload.store import Offloaded, check_not_traced, stores
 from jfed.core import Tree
 
 _FIX = "Use client_state='device' or 'sharded'"

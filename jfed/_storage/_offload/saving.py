@@ -18,9 +18,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import tree
-from jfed._offload.files import File, fetched, link
-from jfed._offload.store import CHUNK, Offloaded, Store, as_bytes, offloaded, stores
 from jfed._storage import _files
+from jfed._storage._offload.files import File, fetched, link
+from jfed._storage._offload.store import CHUNK, Offloaded, Store, as_bytes, offloaded, stores
 from jfed.core import Tree
 
 
