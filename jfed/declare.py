@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
 from jfed._base import _marks
-from jfed._training import _declaration
+from jfed._training import _calls
 
 _Function = TypeVar("_Function", bound=Callable)
 
@@ -162,7 +162,7 @@ def method(
 
     def decorate(function: _Function) -> _Function:
         _marks.add(function, method=declared)
-        return cast(_Function, _declaration.noting_calls(function)) if inspect.isfunction(function) else function
+        return cast(_Function, _calls.noting_calls(function)) if inspect.isfunction(function) else function
 
     return decorate
 

@@ -29,7 +29,7 @@ from helpers.every_part import KEY, TRAININGS
 import jfed
 from jfed import algorithms, local, models, run, sampling
 from jfed._base import _marks
-from jfed._training import _declaration
+from jfed._training import _declaration, _traffic
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* needs all clients")
 
@@ -197,9 +197,7 @@ def declared(method):
     plain = {name: x for name, x in fields.items() if isinstance(x, str | int | None)}
     work = declaration.parts.work
     return plain | {
-        "messages": [
-            (one.name, one.when, one.summed, one.up is _declaration.UPDATE.up) for one in declaration.messages
-        ],
+        "messages": [(one.name, one.when, one.summed, one.up is _traffic.UPDATE.up) for one in declaration.messages],
         "calls": [call.function.__name__ for call in declaration.calls],
         "parts": [type(part).__name__ for part in declaration.parts],
         "steps": None if work is None else _marks.of(work.steps).local_steps[:3],
@@ -237,7 +235,7 @@ def test_a_wrapper_of_a_round_can_be_pickled():
 
 NOT_IN_A_METHOD = {
     "_storage._offload.window": "program",
-    "_origins": "recorded",  # whose results are found by their names
+    "_base._origins": "recorded",  # whose results are found by their names
     "_programs._probe": "_probe",
     "data.codecs": "token_codec",
     "experiment.script": "cli",

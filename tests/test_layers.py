@@ -188,7 +188,7 @@ def test_only_messages_and_errors_read_the_frames_of_callers():
             "messages.py",
             "_host/_status_line.py",
             "_training/_callers.py",
-            "_training/_declaration.py",
+            "_training/_calls.py",
             "run/_quiet.py",
         ),
         *("run/debugging.py", "models/_from_torch/recording.py"),

@@ -12,6 +12,7 @@ import pytest
 from helpers.cases import cases
 
 from jfed import algorithms, clients, data, local, models, run, sampling
+from jfed._base import _tracing
 from jfed._cpu import _kernels
 from jfed._jax.equality.digest import digest
 
@@ -70,3 +71,28 @@ def test_programs_and_their_arrays_are_freed_with_their_method(how):
         jax.clear_caches()
         gc.collect()
         assert frozen() is None
+
+
+def test_the_facts_of_a_model_follow_its_apply_and_a_wrapper_keeps_only_those_of_its_interface():
+    model = models.mlp(3, 4, 2)
+    assert (model.head_path, model.scales_bytes) == ("dense_1", True)
+    for same in (model._replace(init=None), models.Model(None, model.apply)):
+        assert same._facts() == model._facts()
+    assert model._replace(apply=jax.jit(model.apply))._facts().keys() == {"head_path", "units"}
+    assert not model._replace(apply=lambda params, x, key=None: x)._facts()
+
+
+def test_the_declaration_of_a_method_says_who_has_written_its_round():
+    method = algorithms.fedavg(local.full_batch(lambda w, x, key: (w - x) ** 2, optax.sgd(0.5)))
+    wrapper = method._replace(round=lambda *given: method.round(*given))
+    assert [one.declaration.round_by for one in (method._replace(init=None), wrapper)] == ["jfed", "wrapper"]
+    assert wrapper.declaration.messages == method.declaration.messages
+
+
+def test_the_settings_of_a_trace_nest_and_a_compiled_function_sees_them():
+    seen = jax.jit(lambda: (_tracing.now().is_probe, _tracing.now().is_quiet))
+    with _tracing.changed(is_probe=True):
+        with _tracing.changed(is_quiet=True):
+            assert seen() == (True, True)
+        assert seen() == (True, False)
+    assert seen() == (False, False)

@@ -9,11 +9,8 @@ Notation: N clients in the population, C in a cohort.
 """
 
 import dataclasses
-import functools
 import inspect
-import sys
-import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -24,69 +21,9 @@ import optax
 from jfed._base import _marks, _validate
 from jfed._jax import transfers
 from jfed._training import _keys
+from jfed._training._traffic import MODEL, UPDATE, Message, Test, added
 from jfed._user_code import _variables
 from jfed.core import Algorithm, ClientWork, Cohort, Population, Summation, Traffic, Tree
-
-
-class Round(NamedTuple):
-    """What the bytes of a message in a round may depend on; states are those of the method that declares it."""
-
-    before: Tree
-    after: Tree
-    cohort: Cohort
-    key: jax.Array
-    measured: Traffic  # what the round inside has counted
-
-
-class Test(NamedTuple):
-    """What the bytes of a message after training may depend on."""
-
-    model: Any
-    params: Tree  # shapes and dtypes
-    population: Population
-
-
-class Message(NamedTuple):
-    """Something that travels between the server and each client.
-
-    Attributes:
-      name: what it holds, in words that follow "clients send".
-      when: "setup" is sent once before training, and is charged in a client's first round. "test" belongs to a stage
-        after training.
-      up: `Round -> [C]`, or for "test" `Test -> [N]`, the bytes that each client sends; None if it sends nothing.
-      down: the same for the bytes that it receives.
-      summed: whether the server sees only its sum over clients, which `summed_as` then protects.
-      reads_examples: how it depends on examples outside the gradient, if it does; DP-SGD is then refused. `work.whole`
-        and the methods of `Client` need no entry, since they refuse DP-SGD when they are used.
-      further_gradients: how it depends on more than one gradient a step, if it does; DP-SGD is then refused.
-      is_sent: `params -> bool`, for a message that only some models need.
-    """
-
-    name: str
-    when: Literal["setup", "round", "test"] = "round"
-    up: Callable[[Any], jax.Array] | None = None
-    down: Callable[[Any], jax.Array] | None = None
-    summed: bool = False
-    reads_examples: str = ""
-    further_gradients: str = ""
-    is_sent: Callable[[Tree], bool] = lambda params: True
-
-
-# Unlike lambdas, these two functions are the same objects after pickling.
-def _measured_down(now: Round) -> jax.Array:
-    return now.measured.down
-
-
-def _measured_up(now: Round) -> jax.Array:
-    return now.measured.up
-
-
-MODEL = Message("the model", down=_measured_down)
-"""What the server sends in a round; by default the arrays that a client's work is given."""
-
-UPDATE = Message("their updates", up=_measured_up, summed=True)
-"""What passes through the uplink; by default the arrays that the uplink or the summation makes."""
-
 
 TESTED_EXAMPLES = "examples tested"
 """Among the results of `Declaration.tests_itself`, how much each client counts."""
@@ -333,46 +270,6 @@ def wrapped(algorithm: Algorithm, *, round: Callable, **functions: Any) -> Algor
     return marked(replaced, _with_test_of(algorithm, replaced, of(algorithm)))
 
 
-def noting_calls(function: Callable) -> Callable:
-    """The same function of `declare.method`, whose results have their call in their declarations."""
-
-    def make(*args: Any, **kwargs: Any) -> Any:
-        return _noted(Call(make, args, kwargs), function)
-
-    if getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function:
-        return _marks.with_signature(function, _Redeclared())
-    return _marks.with_signature(function, make)
-
-
-def calls_in(error: BaseException) -> tuple[Call, ...]:
-    """The calls of declared methods that an error has ended, the outermost first."""
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return tuple(frame.f_locals["call"] for frame in frames if frame.f_code is _noted.__code__)
-
-
-class _Redeclared:
-    """The result of `noting_calls` for a function that keeps its name in its module, by which pickle would find it."""
-
-    __wrapped__: Callable
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return _noted(Call(self, args, kwargs), self.__wrapped__)
-
-    def __reduce__(self) -> str | tuple:
-        name = self.__wrapped__.__qualname__
-        has_its_name = getattr(sys.modules[self.__wrapped__.__module__], name, None) is self
-        return name if has_its_name else (noting_calls, (self.__wrapped__,))
-
-
-def _noted(call: Call, function: Callable) -> Any:
-    made = function(*call.args, **call.kwargs)
-    if not isinstance(made, Algorithm):
-        return made
-    if (nodes := of(made).nodes) is not None and nodes.made is not None:
-        nodes.made.calls = (call, *nodes.made.calls)
-    return changed(made, calls=(call, *of(made).calls))
-
-
 def _own(round_fn: Callable) -> Declaration | None:
     """The declaration that jfed has made for this very function."""
     return marked_on(round_fn) if _marks.are_own(round_fn) else None
@@ -392,16 +289,6 @@ def _with_test_of(before: Algorithm, after: Algorithm, declaration: Declaration)
     return dataclasses.replace(declaration, calls=()) if adds_personal else declaration
 
 
-def traffic(messages: Sequence[Message], now: Round) -> Traffic:
-    """Adds up the bytes of the messages that a round is charged."""
-    if now.measured is None and any(one.up is _measured_up or one.down is _measured_down for one in messages):
-        raise ValueError(
-            "A wrapper around the method's round drops the metric 'traffic', which a compressed downlink needs to "
-            "count bytes. Make the wrapper return the metrics of the inner round."
-        )
-    return _added([message for message in messages if message.when != "test"], now, now.cohort.ids)
-
-
 def traffic_of_test(algorithm: Algorithm, model: Any, params: Tree, population: Population) -> Traffic:
     """The bytes of one run of a method's stage after training, for each client of the population; else zeros.
 
@@ -415,12 +302,4 @@ def traffic_of_test(algorithm: Algorithm, model: Any, params: Tree, population: 
       Leaves [N].
     """
     sent = [message for message in of(algorithm).messages if message.when == "test" and message.is_sent(params)]
-    return _added(sent, Test(model, params, population), jnp.arange(len(population.size)))
-
-
-def _added(messages: Sequence[Message], moment: Round | Test, ids: jax.Array) -> Traffic:
-    def total(counts: list[Callable | None]) -> jax.Array:
-        each = [count(moment) for count in counts if count is not None]
-        return functools.reduce(jnp.add, each) if each else jnp.zeros(ids.shape, jnp.uint32)
-
-    return Traffic(ids, total([one.up for one in messages]), total([one.down for one in messages]))
+    return added(sent, Test(model, params, population), jnp.arange(len(population.size)))

@@ -18,8 +18,9 @@ from jfed._base import _marks, _tracing
 from jfed._jax import bodies, dataflow
 from jfed._programs import _dependence
 from jfed._training import _draws
-from jfed._training._declaration import UPDATE, Declaration, Message
+from jfed._training._declaration import Declaration
 from jfed._training._optimizer import nodes
+from jfed._training._traffic import UPDATE, Message
 from jfed.core import ClientWork, Cohort, Shared, Tree
 
 _NOISY, _TRAINED, _SECURE = "jfed_private", "jfed_trained", "jfed_secure"

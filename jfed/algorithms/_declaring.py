@@ -7,8 +7,8 @@ from typing import Any
 import jax
 
 from jfed import tree
-from jfed._training import _declaration, _influence, _needs
-from jfed._training._declaration import MODEL, UPDATE, Message, Round, Test
+from jfed._training import _declaration, _influence, _needs, _traffic
+from jfed._training._traffic import MODEL, UPDATE, Message, Round, Test
 from jfed.algorithms._round.round import knows_model
 from jfed.core import Algorithm, Cohort, Population, Tree
 
@@ -79,7 +79,7 @@ def _counting(one_round: Callable, declaration: _declaration.Declaration, messag
     def round_fn(before: Tree, cohort: Cohort, key: jax.Array) -> tuple[Tree, dict]:
         after, metrics = one_round(before, cohort, key)
         now = Round(before, after, cohort, key, metrics.get("traffic"))
-        return after, metrics | {"traffic": _declaration.traffic(counted, now)}
+        return after, metrics | {"traffic": _traffic.traffic(counted, now)}
 
     return round_fn
 

@@ -13,7 +13,8 @@ import optax
 
 from jfed import declare, tree
 from jfed._base import _validate
-from jfed._training._declaration import Message, wrapped
+from jfed._training._declaration import wrapped
+from jfed._training._traffic import Message
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import by_part, equally_weighted, scaled, server_of, specialised, whole_of

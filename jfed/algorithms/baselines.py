@@ -7,7 +7,7 @@ import optax
 
 from jfed import declare, tree
 from jfed._training import _linked
-from jfed._training._declaration import MODEL, UPDATE
+from jfed._training._traffic import MODEL, UPDATE
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import NO_MESSAGE, optimizer_of, personalised, remade, seen_as, specialised
 from jfed.core import Algorithm, ClientWork, Population

@@ -29,7 +29,8 @@ from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._storage import _offload
 from jfed._training import _keys
-from jfed._training._declaration import MODEL, UPDATE, Round, wrapped
+from jfed._training._declaration import wrapped
+from jfed._training._traffic import MODEL, UPDATE, Round
 from jfed.algorithms._builder import _at_client, _at_server, _down, _first_keys, _first_types, _selection
 from jfed.algorithms._builder._at_client import AtClient, Result
 from jfed.algorithms._builder._at_server import AtServer, Server, Stack, Updated

@@ -12,7 +12,7 @@ import optax
 from jfed import compress, tree
 from jfed._base import _tangents, _validate
 from jfed._programs import _nan
-from jfed._training import _declaration, _exchanges, _keys, _needs
+from jfed._training import _declaration, _exchanges, _keys, _needs, _traffic
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.federated import FederatedState
 from jfed.compress._scheduled import has_empty_slots
@@ -106,7 +106,7 @@ def compressed_downlink(
         after = DownlinkState(model._replace(known=()), sender, tree.put(state.held, row, jnp.full_like(row, t + 1)))
         return after, metrics
 
-    def bytes_down(now: _declaration.Round) -> jax.Array:
+    def bytes_down(now: _traffic.Round) -> jax.Array:
         state, cohort = now.before, now.cohort
         change, model_bytes = _nbytes(follow, whole, changing(state.model.params))
         t, model_bytes = state.model.round, tree.number_of_bytes(model_bytes)
@@ -128,7 +128,7 @@ def compressed_downlink(
     )
     if not declaration.has_server:
         return method
-    return declared(method, _declaration.Message("the changes of the model", down=bytes_down))
+    return declared(method, _traffic.Message("the changes of the model", down=bytes_down))
 
 
 def _changes(

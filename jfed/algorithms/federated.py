@@ -19,7 +19,7 @@ import optax
 from jfed import declare, statistics
 from jfed._base import _marks, _validate
 from jfed._cpu import _cores
-from jfed._training import _declaration, _optimizer
+from jfed._training import _declaration, _optimizer, _traffic
 from jfed.aggregate._rows import traits
 from jfed.algorithms._round import encoded
 from jfed.algorithms._round.client import ClientSide, ReadByServer
@@ -140,7 +140,7 @@ def federated(
         round=_cores.jit_round(functools.partial(one_round, parts)),
         params=lambda state: _optimizer.evaluated(state.params, state.server),
     )
-    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=aggregator is None)
+    sent = _traffic.MODEL, _traffic.UPDATE._replace(summed=aggregator is None)
     options = _declaration.Parts(work, aggregator, summed_as, normalise_by, server)
     secret = nodes.secret if nodes is not None and summed_as is not None and summed_as.apart else None
     declaration = _declaration.Declaration("federated", sent, parts=options, secret=secret, nodes=nodes)

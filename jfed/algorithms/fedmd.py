@@ -18,7 +18,8 @@ from jfed import declare, tree
 from jfed._base import _validate
 from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
-from jfed._training._declaration import MODEL, UPDATE, wrapped
+from jfed._training._declaration import wrapped
+from jfed._training._traffic import MODEL, UPDATE
 from jfed.algorithms._declaring import declared, from_clients, to_clients
 from jfed.algorithms._kinds import ByKind, Kind, by_kind, check, init_of, kind_of_client, public_rows, together, train
 from jfed.algorithms._round.client import ReadByServer

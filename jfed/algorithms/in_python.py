@@ -25,7 +25,7 @@ from jfed._host import _torch
 from jfed._programs import _fixed
 from jfed._storage import _snapshots
 from jfed._storage._snapshots import Snapshot
-from jfed._training import _declaration, _exchanges, _keys
+from jfed._training import _declaration, _exchanges, _keys, _traffic
 from jfed._user_code import _purity
 from jfed.algorithms._builder import _first_keys
 from jfed.algorithms._builder._returned import like_before
@@ -238,7 +238,7 @@ def with_server(
         return method.personal_model(now, int(i))
 
     algorithm = Algorithm(init_fn, round_fn, lambda now: now.params, None if personal is None else personal_fn)
-    sent = _declaration.MODEL, _declaration.UPDATE._replace(summed=averages and "aggregator" not in given)
+    sent = _traffic.MODEL, _traffic.UPDATE._replace(summed=averages and "aggregator" not in given)
     parts = _declaration.Parts(work, *(given.get(option) for option in _declaration.Parts._fields[1:]))
     untraced: tuple = round, state, memory, personal, work, model, state_dicts, given.get("uplink"), parts.aggregator
     untraced += () if client is None else (client, test, parts.summed_as, parts.normalise_by, parts.server)

@@ -17,7 +17,7 @@ import optax
 
 from jfed import declare, tree
 from jfed._training import _keys, _optimizer
-from jfed._training._declaration import Message
+from jfed._training._traffic import Message
 from jfed.algorithms._declaring import declared, from_clients
 from jfed.algorithms._work import (
     by_part,

@@ -13,8 +13,8 @@ import optax
 
 from jfed import declare, tree
 from jfed._base import _validate
-from jfed._training._declaration import UPDATE
 from jfed._training._influence import handles_noise
+from jfed._training._traffic import UPDATE
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import personalised, remade, scaled, seen_as, side_by_side
 from jfed.core import Algorithm, ClientWork

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 
 from jfed import algorithms, declare, shuffle
 from jfed._base import _marks
-from jfed._training._declaration import Message, Round
+from jfed._training._traffic import Message, Round
 from jfed.algorithms._declaring import declared
 from jfed.core import Algorithm, ClientMap, ClientWork
 

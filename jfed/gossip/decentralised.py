@@ -20,7 +20,7 @@ from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._programs import _nan
-from jfed._training import _declaration, _keys, _optimizer, _stepping
+from jfed._training import _declaration, _keys, _optimizer, _stepping, _traffic
 from jfed._training._influence import as_arrived, as_trained, outside_steps
 from jfed.clients.cores import by_default
 from jfed.compress import _rounding
@@ -192,7 +192,7 @@ def decentralised(
             )
         ),
     )
-    models = _declaration.Message("their models", up=_declaration.UPDATE.up, down=_declaration.MODEL.down)
+    models = _traffic.Message("their models", up=_traffic.UPDATE.up, down=_traffic.MODEL.down)
     parts = _declaration.Parts(work)
     return _declaration.marked(method, _declaration.Declaration(where, (models,), has_server=False, parts=parts))
 

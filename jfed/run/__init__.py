@@ -49,7 +49,14 @@ def __getattr__(name: str) -> Any:
     """Loads comparisons, profiles and sweeps on first use, since they need all methods, models and data sets."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    home = {"compare": "comparing", "Profile": "profiling", "profile": "profiling"}.get(name, "sweeps")
+    homes = {
+        "compare": "comparing",
+        "Profile": "profiling",
+        "profile": "profiling",
+        "Sweep": "sweeps",
+        "sweep": "sweeps",
+    }
+    home = homes.get(name, "sweep_results")
     return getattr(importlib.import_module(f"jfed.experiment.{home}"), name)
 
 

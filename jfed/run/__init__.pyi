@@ -6,13 +6,13 @@ from jfed import report
 from jfed.core import Tree
 from jfed.experiment import protocols
 from jfed.experiment.profiling import Profile as Profile
-from jfed.experiment.sweeps import Quickest as Quickest
+from jfed.experiment.sweep_results import Quickest as Quickest
+from jfed.experiment.sweep_results import at_grid_edge as at_grid_edge
+from jfed.experiment.sweep_results import best_setting as best_setting
+from jfed.experiment.sweep_results import quickest_setting as quickest_setting
+from jfed.experiment.sweep_results import sweep_table as sweep_table
 from jfed.experiment.sweeps import Sweep as Sweep
-from jfed.experiment.sweeps import at_grid_edge as at_grid_edge
-from jfed.experiment.sweeps import best_setting as best_setting
-from jfed.experiment.sweeps import quickest_setting as quickest_setting
 from jfed.experiment.sweeps import sweep as sweep
-from jfed.experiment.sweeps import sweep_table as sweep_table
 from jfed.run.client_state import init as init
 from jfed.run.debugging import debug as debug
 from jfed.run.evaluation import Scores as Scores

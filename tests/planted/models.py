@@ -622,8 +622,8 @@ FAULTS = [
     Fault(
         "call: the inputs of a method are not standardised",
         "jfed/models/inputs.py",
-        "methods.passed_on(model, lambda x: _standardise(x, means, deviations))",
-        "methods.passed_on(model)",
+        "methods.passed_on(inner, lambda x: _standardise(x, means, deviations))",
+        "methods.passed_on(inner)",
         "tests/models/test_inner_layers.py",
     ),
     Fault(

@@ -12,7 +12,7 @@ FAULTS = [
     ),
     Fault(
         "declared: a message of the set-up costs nothing",
-        "jfed/_training/_declaration.py",
+        "jfed/_training/_traffic.py",
         'if message.when != "test"]',
         'if message.when == "round"]',
         "tests/algorithms/test_declared_bytes.py -k fedgcn",

@@ -30,8 +30,9 @@ from jfed._base import _validate
 from jfed._cpu import _cores
 from jfed._reverse import constant_for_optimizers
 from jfed._training import _labels
-from jfed._training._declaration import UPDATE, Message, Round, wrapped
+from jfed._training._declaration import wrapped
 from jfed._training._influence import handles_noise
+from jfed._training._traffic import UPDATE, Message, Round
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._round.client import ReadByServer
 from jfed.algorithms._work import equally_weighted, remade, scaled, specialised

@@ -22,7 +22,7 @@ import optax
 from jfed import declare, tree
 from jfed._base import _validate
 from jfed._training import _keys
-from jfed._training._declaration import UPDATE
+from jfed._training._traffic import UPDATE
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._work import remade, server_of, specialised
 from jfed.core import Algorithm, ClientWork, Cohort, Shared, Tree

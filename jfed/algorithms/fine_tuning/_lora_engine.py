@@ -15,8 +15,9 @@ from jfed import tree
 from jfed._base import _marks, _validate
 from jfed._programs import _dependence, _nan
 from jfed._training import _keys
-from jfed._training._declaration import UPDATE, Round, wrapped
+from jfed._training._declaration import wrapped
 from jfed._training._summands import Protection, protection_of
+from jfed._training._traffic import UPDATE, Round
 from jfed.algorithms._declaring import declared, model_of
 from jfed.algorithms._round.round import knows_model
 from jfed.algorithms._work import by_part, remade, seen_as, specialised

@@ -17,7 +17,7 @@ import optax
 from jfed import declare, tree
 from jfed._base import _validate
 from jfed._training import _optimizer
-from jfed._training._declaration import UPDATE, Round
+from jfed._training._traffic import UPDATE, Round
 from jfed.algorithms._declaring import declared, model_of, to_clients
 from jfed.algorithms._differences import all_digits, half_dtypes
 from jfed.algorithms._work import optimizer_of, remade, seen_as, side_by_side, specialised

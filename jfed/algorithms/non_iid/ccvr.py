@@ -13,7 +13,7 @@ import optax
 
 from jfed import declare, local, models, tree
 from jfed._base import _validate
-from jfed._training._declaration import Test
+from jfed._training._traffic import Test
 from jfed.algorithms._declaring import after_training, declared
 from jfed.algorithms._pooled import pooled_sum
 from jfed.algorithms.builder import build

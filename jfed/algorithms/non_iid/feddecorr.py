@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from jfed import declare, tree
 from jfed._base import _validate
-from jfed._training._declaration import UPDATE
+from jfed._training._traffic import UPDATE
 from jfed.algorithms._declaring import declared
 from jfed.algorithms.builder import Forward, build
 from jfed.core import Algorithm, ClientWork, Tree

@@ -14,8 +14,9 @@ import numpy as np
 import optax
 
 from jfed import declare, tree
-from jfed._training._declaration import Message, Round, wrapped
+from jfed._training._declaration import wrapped
 from jfed._training._linked import store_of
+from jfed._training._traffic import Message, Round
 from jfed.algorithms._declaring import declared
 from jfed.algorithms._round.round import FederatedState
 from jfed.algorithms.builder import build

@@ -17,8 +17,8 @@ import optax
 
 from jfed import declare, messages, models, tree
 from jfed._base import _validate
-from jfed._training._declaration import Test
 from jfed._training._summands import is_private
+from jfed._training._traffic import Test
 from jfed.algorithms._builder._at_client import running
 from jfed.algorithms._declaring import after_training, declared
 from jfed.algorithms.builder import Client, Forward, Server, Share, build

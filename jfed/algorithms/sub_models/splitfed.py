@@ -17,7 +17,8 @@ from jfed import declare, local, shuffle, tree
 from jfed._distributed import _varying
 from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
-from jfed._training._declaration import UPDATE, Message, Round, wrapped
+from jfed._training._declaration import wrapped
+from jfed._training._traffic import UPDATE, Message, Round
 from jfed.algorithms._declaring import declared, model_of
 from jfed.algorithms._work import side_by_side
 from jfed.algorithms.fedavg import fedavg

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from jfed import declare, messages
 from jfed._base import _marks
-from jfed._training import _declaration, _undeclared
+from jfed._training import _calls, _declaration, _undeclared
 from jfed._training._declaration import Call
 from jfed.core import Algorithm
 from jfed.experiment import _by_name, _inheritance
@@ -66,7 +66,7 @@ def _made(cell: Cell) -> tuple[Algorithm | None, tuple[Call, ...]]:
         with messages.unheard():
             algorithm = first.with_values(dict.fromkeys(protections))._bare_algorithm()
     except Exception as error:
-        return None, _declaration.calls_in(error)  # whose usual values may avoid it
+        return None, _calls.calls_in(error)  # whose usual values may avoid it
     return algorithm, _declaration.of(algorithm).calls
 
 
