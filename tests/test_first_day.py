@@ -1,5 +1,6 @@
 """What a newcomer mixes up ends in one line with the cure; what a newcomer writes by hand is quick."""
 
+import inspect
 import pydoc
 import re
 import warnings
@@ -185,7 +186,7 @@ WRITTEN = [
 @pytest.mark.parametrize("kind", WRITTEN, ids=lambda kind: kind.__name__)
 def test_help_explains_every_field_of_a_type_that_users_write(kind):
     section = pydoc.getdoc(kind).partition("Attributes:")[2]
-    assert tuple(re.findall(r"^  (\w+): \S", section, re.M)) == kind._fields
+    assert tuple(re.findall(r"^  (\w+): \S", section, re.M)) == tuple(inspect.signature(kind).parameters)
 
 
 @pytest.mark.parametrize("make", [algorithms.fedavg, pytest.param(dpsgd, marks=pytest.mark.slow)])

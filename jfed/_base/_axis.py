@@ -27,11 +27,6 @@ def on_devices(axis_name: str | tuple[str, ...]) -> bool:
             f"axis_name={axis_name!r}: several axis names can be combined only if all are mesh axes, not axes of "
             "vmap. Call the collective once for each axis instead."
         )
-    order = tuple(name for name in mesh.axis_names if name in names)
-    if all(manual) and names != order:
-        raise ValueError(
-            f"axis_name={axis_name!r}: the mesh has these axes in another order; give {order} as axis_name."
-        )
     return all(manual)
 
 
@@ -147,13 +142,26 @@ def permute(x: jax.Array, axis_name: str | tuple[str, ...], pairs: Pairs) -> jax
     n = lax.axis_size(axis_name)
     if not pairs or not x.size:
         return jnp.zeros_like(x)
-    if len(pairs) == n or on_devices(axis_name):
+    if on_devices(axis_name):
+        return lax.ppermute(x, *_in_order_of_mesh(axis_name, pairs))
+    if len(pairs) == n:
         return lax.ppermute(x, axis_name, tuple(pairs))
     # The permutations of vmap are whole: the remaining devices send each other values that are not read.
     sending, receiving = ({pair[i] for pair in pairs} for i in (0, 1))
     rest = zip((i for i in range(n) if i not in sending), (i for i in range(n) if i not in receiving), strict=True)
     got = lax.ppermute(x, axis_name, (*pairs, *rest))
     return jnp.where(among(receiving, axis_name), got, jnp.zeros_like(got))
+
+
+def _in_order_of_mesh(axis_name: str | tuple[str, ...], pairs: Pairs) -> tuple[str | tuple[str, ...], Pairs]:
+    """The same messages for `lax.ppermute`, which unlike `lax.axis_index` counts devices in the mesh's order."""
+    names = names_of(axis_name)
+    order = tuple(name for name in jax.sharding.get_abstract_mesh().axis_names if name in names)
+    if order == names:
+        return axis_name, tuple(pairs)
+    numbers = np.arange(lax.axis_size(order)).reshape(list(map(lax.axis_size, order)))
+    number_of = numbers.transpose(list(map(order.index, names))).ravel().tolist()
+    return order, tuple((number_of[sender], number_of[receiver]) for sender, receiver in pairs)
 
 
 def shifted(tree: Tree, axis_name: str | tuple[str, ...], by: int = 1) -> Tree:

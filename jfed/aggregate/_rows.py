@@ -3,6 +3,8 @@
 Notation: C slots, m clients present.
 """
 
+import contextlib
+import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -18,6 +20,8 @@ from jfed._training import _optimizer
 from jfed.aggregate._columns import Operation, apply
 from jfed.core import Tree
 from jfed.tree import wide
+
+_SEES = "_sees"  # an extra argument, to which a rule only tells which arrays it has got
 
 
 class Traits(NamedTuple):
@@ -45,9 +49,32 @@ def on_any_axes(aggregator: optax.GradientTransformationExtraArgs) -> optax.Grad
         return aggregator.update(*args, **extra_args)
 
     def update_fn(*args: Tree, **extra_args: Any) -> tuple[Tree, Tree]:
+        if _SEES in extra_args:
+            extra_args[_SEES](jax.tree.structure(args[0]))
+            return args[0], args[1]
         return _explicit.called_if_needed(applied, extra_args, *args)
 
     return aggregator._replace(update=_marks.in_place_of(aggregator.update, update_fn))
+
+
+def check_groups(where: str, aggregator: optax.GradientTransformationExtraArgs, stack: Tree, state: Tree) -> None:
+    """Raises a `ValueError` if a mask or labels give a rule other arrays of the stack than of one message."""
+
+    def groups(arrays: Tree) -> list:
+        seen: list = []
+        extra_args = {_SEES: seen.append, "weights": jnp.ones(len(jax.tree.leaves(stack)[0]))}
+        with contextlib.suppress(Exception):  # a link of the user's, whose mistakes show in the round
+            jax.eval_shape(lambda arrays, state: aggregator.update(arrays, state, arrays, **extra_args), arrays, state)
+        return seen
+
+    if not _optimizer.nodes(state, optax.MaskedState):
+        return
+    one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), stack)
+    if any(map(operator.ne, groups(one), groups(stack))):
+        raise ValueError(
+            f"{where}(aggregator=...): its mask or labels depend on the shapes of arrays, but an aggregator gets them "
+            "with a further axis for the clients. Give the labels as a tree, such as labels(params)."
+        )
 
 
 def check_stack(stack: Tree) -> None:

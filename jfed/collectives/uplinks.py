@@ -18,11 +18,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import lax
 
 from jfed._base import _marks, _tangents
-from jfed._base._axis import permute, small
+from jfed._base._axis import as_varying, has_types, permute, small, typed_like
 from jfed._distributed._varying import as_invariant
 from jfed._training import _optimizer
 from jfed.collectives import _buckets, _casts, _own, butterfly, direct, invariant, ring
@@ -48,6 +49,7 @@ def all_reduced(
     With `check_vma=True` the mean is invariant, as `out_specs=P()` needs, if the all-reduce is `replicated`, such as
     `replicated(lax.psum)`. A mean that is not finite leaves the estimates of `ef21` as they were, on all devices.
     With the extra argument `present`, [n] bool, it averages over those devices alone; the others must give zeros.
+    The mean of integers or bools is a float. Within `shard_map`, `init` gives a state the types that a step returns.
 
     Error feedback and momentum correction do not change how a message travels. For a cast to float16, devices agree on
     one scale for each array, so that no sum overflows; with `per=`, float16 is gathered. So are all casts where that
@@ -103,6 +105,7 @@ def all_reduced(
         averaged = jax.eval_shape(lambda: encode(mean_over_senders=lambda tree: tree)[0])
         compresses_factors = any(nodes(node.payload) for node in nodes(averaged) if is_of_the_mean(node))
         message, after = encode() if compresses_factors else encode(mean_over_senders=mean)
+        message = jax.tree.map(_as_float, message, is_leaf=is_encoded)
         parts, structure = jax.tree.flatten(message, is_leaf=is_encoded)
         as_made = parts
         if _gathering_sends_more(all_reduce, lax.axis_size(axis_name)):
@@ -130,7 +133,27 @@ def all_reduced(
         after = _optimizer.unless_lost(after, state, result, axis_name)
         return as_invariant(result, axis_name) if is_invariant else result, after
 
-    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(link.init, update_fn))
+    def init_fn(params: Tree) -> Tree:
+        state = link.init(params)
+        if not has_types(axis_name) or not jax.tree.leaves(state):
+            return state
+
+        def after_a_step(state: Tree) -> Tree:
+            own_key = jax.random.fold_in(jax.random.key(0), lax.axis_index(axis_name))
+            return update_fn(as_varying(params, axis_name), state, params, key=own_key, round=0)[1]
+
+        while True:  # one array may pass its type on to another in the next step
+            before, state = state, jax.tree.map(typed_like, state, jax.eval_shape(after_a_step, state))
+            if jax.tree.map(jax.typeof, state) == jax.tree.map(jax.typeof, before):
+                return state
+
+    return _sharded.on_any_axes(optax.GradientTransformationExtraArgs(init_fn, update_fn))
+
+
+def _as_float(part: Any) -> Any:
+    """A mean of integers or bools is a float."""
+    is_whole = not is_encoded(part) and np.dtype(jnp.result_type(part)).kind in "biu"
+    return jnp.asarray(part, float) if is_whole else part
 
 
 def _gathering_sends_more(all_reduce: Callable, n: int) -> bool:
@@ -186,7 +209,7 @@ def _sum(message: Tree, axis_name: Any, all_reduce: Callable, present: jax.Array
     """The sum of the decoded messages of all devices."""
     n = lax.axis_size(axis_name)
     if not message or _marks.behind_partial(all_reduce) not in _SERVERS:
-        return added(moved(_all_gather(all_reduce, axis_name), message, axis_name), axis_name, present)
+        return added(moved(all_gather_of(all_reduce, axis_name), message, axis_name), axis_name, present)
 
     def to_server(x: jax.Array) -> jax.Array:
         return jnp.stack([x, *(permute(x, axis_name, [(worker, 0)]) for worker in range(1, n))])
@@ -204,7 +227,7 @@ def _sum(message: Tree, axis_name: Any, all_reduce: Callable, present: jax.Array
     return added(moved(from_server, messages, axis_name), axis_name, present)
 
 
-def _all_gather(all_reduce: Callable, axis_name: Axis) -> Callable[[jax.Array], jax.Array]:
+def all_gather_of(all_reduce: Callable, axis_name: Axis) -> Callable[[jax.Array], jax.Array]:
     """The all-gather that uses the links of an all-reduce."""
     kind, options, n = _marks.behind_partial(all_reduce), getattr(all_reduce, "keywords", {}), lax.axis_size(axis_name)
     if kind in (ring.hierarchical_all_reduce, ring.torus_all_reduce):

@@ -18,6 +18,7 @@ from jfed.compress import _rounding
 from jfed.compress.message import decode, nodes
 from jfed.core import Tree
 
+_LARGE = 4096  # rows and columns of a matrix that every compressor makes smaller
 _AS_CONTRACTION = {
     "rand_k": "Give rand_k scale='none'",
     "random_k": "Give random_k scale='none'",
@@ -73,7 +74,7 @@ def error_feedback(
             lambda g, e: g + (decay * e if jnp.issubdtype(e.dtype, jnp.floating) else e), updates, state.residual
         )
         message, inner = compressor.update(optax.tree.cast_like(whole, updates), state.compressor, params, **extra_args)
-        _check("error_feedback", message, inner, refuse)
+        _check("error_feedback", compressor, message, inner, refuse)
         residual = _left(whole, decode(message), state.residual)
         return _rounding.unread(message), FeedbackState(residual, inner)
 
@@ -113,7 +114,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
         updates = decode(updates)
         change = optax.tree.cast_like(jax.tree.map(jnp.subtract, updates, state.known), updates)
         message, inner = compressor.update(change, state.compressor, params, **extra_args)
-        _check("ef21", message, inner, refuse)
+        _check("ef21", compressor, message, inner, refuse)
         known = jax.tree.map(lambda k, m: (k + m).astype(k.dtype), state.known, decode(message))
         # Running statistics are sent uncompressed, and the server does not add them up.
         return _rounding.unread(message), EF21State(tree.without_running(known), inner)
@@ -181,7 +182,7 @@ def momentum_correction(
         u = jax.tree.map(lambda u, g: momentum * u + g, state.velocity, updates)
         v = jax.tree.map(jnp.add, state.residual, u)
         message, inner = compressor.update(optax.tree.cast_like(v, updates), state.compressor, params, **extra_args)
-        _check("momentum_correction", message, inner, refuse)
+        _check("momentum_correction", compressor, message, inner, refuse)
         sent = decode(message)
         u = jax.tree.map(lambda u, s, old: jnp.where(jnp.isfinite(u), jnp.where(s != 0, 0, u), old), u, sent, state[0])
         return _rounding.unread(message), MomentumState(u, _left(v, sent, state.residual), inner)
@@ -209,16 +210,26 @@ def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:
     return jax.tree.map(one, whole, sent, before)
 
 
-def _check(where: str, message: Tree, compressor: Tree, refuse: bool) -> None:
+def _may_compress(compressor: optax.GradientTransformationExtraArgs, state: Tree) -> bool:
+    """Whether a compressor only passes the present arrays on, as PowerSGD does thin ones, or a mask all."""
+    if _optimizer.nodes(state, optax.MaskedState):
+        return True
+    large = jax.ShapeDtypeStruct((_LARGE, _LARGE), jnp.float32)
+    return bool(nodes(jax.eval_shape(lambda x: compressor.update(x, compressor.init(x), x)[0], large)))
+
+
+def _check(
+    where: str, compressor: optax.GradientTransformationExtraArgs, message: Tree, state: Tree, refuse: bool
+) -> None:
     cure = f"Add the noise first, as in optax.chain(local_gaussian(...), {where}(...))"
     OwnNoise.refuse_in(
-        compressor,
+        state,
         where,
         f"the noise is added inside {where}, where the clients' later messages cancel the noise of earlier ones",
         cure,
     )
     found = [node for node in nodes(message) if node.decoder.name != "over_tree"]
-    if not found:
+    if not found and not _may_compress(compressor, state):
         raise ValueError(
             f"{where}(...): its compressor compresses nothing, since it returns plain arrays. Give it a compressor of "
             "jfed.compress, such as top_k(0.01), or make your own with compress.operator."

@@ -168,9 +168,12 @@ def pipeline(
     microbatches: int,
     schedule: Any = None,
     accumulate: int = 1,
+    activations: Any = None,
+    activation_gradients: Any = None,
 ) -> Algorithm:
     """Each device computes some layers, through which the microbatches pass; by default in the order of 1F1B."""
     options: dict[str, Any] = {"microbatches": microbatches, "schedule": schedule, "accumulate": accumulate}
+    options |= {"activations": activations, "activation_gradients": activation_gradients}
     return mesh(loss, optimizer, model, workers, batch, pipe=workers, **options)
 
 
@@ -190,6 +193,9 @@ def mesh(
     microbatches: int | None = None,
     schedule: Any = None,
     all_reduce: Any = None,
+    uplink: Any = None,
+    activations: Any = None,
+    activation_gradients: Any = None,
     accumulate: int = 1,
 ) -> Algorithm:
     """Data, pipeline and tensor parallelism at once, as in mesh:data=2,pipe=2; by default data takes the rest."""
@@ -206,7 +212,8 @@ def mesh(
         )
     if gather_once is None:
         gather_once = fsdp and (sizes.get("pipe", 1) > 1 or _is_bound_by_latency(model))
-    used = {axis: size for axis, size in sizes.items() if size > 1 or axis == "pipe"} or {"data": 1}
+    needed = {"pipe", "data"} if uplink is not None else {"pipe"}
+    used = {axis: size for axis, size in sizes.items() if size > 1 or axis in needed} or {"data": 1}
     return parallel.on_mesh(
         model,
         optimizer,
@@ -216,6 +223,9 @@ def mesh(
         fully_sharded=fsdp,
         recompute=None if _machine.on_accelerator() else False,
         all_reduce=all_reduce,
+        uplink=uplink,
+        activations=activations,
+        activation_gradients=activation_gradients,
         loss=loss,
         batch=batch,
         gather_once=gather_once,

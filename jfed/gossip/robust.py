@@ -27,7 +27,7 @@ from jfed import tree
 from jfed._base import _origins, _validate
 from jfed._training import _keys
 from jfed.aggregate import Attack as ClientAttack
-from jfed.aggregate._rows import traits
+from jfed.aggregate._rows import check_groups, traits
 from jfed.aggregate._rule import with_statistics
 from jfed.core import Tree
 from jfed.gossip import mix
@@ -219,7 +219,9 @@ def from_aggregator(aggregator: optax.GradientTransformation) -> Rule:
         of_updates = traits(aggregator).of_updates
         if of_updates:
             stack = jax.tree.map(lambda x, rows: x[None] - rows, *tree.wide((received.own, stack)))
-        update, _ = aggregator.update(stack, aggregator.init(received.own), received.own, weights=weights, key=key)
+        state = aggregator.init(received.own)
+        check_groups("from_aggregator", aggregator, stack, state)
+        update, _ = aggregator.update(stack, state, received.own, weights=weights, key=key)
         if of_updates:
             update = optax.tree.sub(tree.wide(received.own), update)
         return tree.select(jnp.any(weights > 0), update, received.own)

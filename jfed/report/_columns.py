@@ -50,8 +50,10 @@ _A_ROUND = {  # columns that are the mean over all rounds of a count of clients
     "counted_a_round": "reports",
 }
 _OF_PRIVACY = ("epsilon", "epsilon_lower_bound", "inversion_psnr", "tokens_recovered")
+_BY_AXIS = {f"step_bytes_{axis}": (f"over {axis}, MB", 1e-6) for axis in ("data", "pipe", "tensor")}
 _OF_STEPS = {  # likewise, of training on several devices
     "step_bytes": ("sent a step, MB", 1e-6),
+    **_BY_AXIS,
     "device_bytes": ("memory, MB", 1e-6),
     "pipeline_bubble": ("bubble, %", 100.0),
     "step_seconds": ("step, ms", 1e3),
@@ -140,7 +142,7 @@ def usual(result: "Comparison") -> list[str]:
     names = _sets.usual(result)
     costs: tuple[str, ...] = ("round", "bits_up", "gradient_calls") if _has_problem(result) else ("round", "bytes_up")
     if has_tokens(result):
-        of_tokens = ["perplexity", "trained_tokens", "tokens_per_second", "bytes_sent", "device_bytes"]
+        of_tokens = ["perplexity", "trained_tokens", "tokens_per_second", "bytes_sent", *_BY_AXIS, "device_bytes"]
         of_tokens += ["pipeline_bubble"] * any(np.any(cell.curves.get("pipeline_bubble")) for cell in result.cells)
         names += [name for name in of_tokens if _is_measured(result, name) and name not in names]
         costs = ("trained_tokens",)

@@ -66,11 +66,9 @@ def test_every_all_reduce_is_the_sum_also_over_two_axes_in_the_order_of_the_mesh
         local = mesh.shard_map(mesh=devices, in_specs=spec, out_specs=spec)
         return jax.jit(local(lambda x: {name: ALL[name](x[0], axis_names)[None] for name in names}))
 
-    for name, found in over(("hosts", "chips"), ALL)(x).items():
-        np.testing.assert_array_equal(found, np.broadcast_to(x.sum(0), x.shape), err_msg=name)
-    for name in ALL:
-        with pytest.raises(ValueError, match=r"another order; give \('hosts', 'chips'\)"):
-            jax.eval_shape(over(("chips", "hosts"), [name]), x)
+    for axis_names in (("hosts", "chips"), ("chips", "hosts")):
+        for name, found in over(axis_names, ALL)(x).items():
+            np.testing.assert_array_equal(found, np.broadcast_to(x.sum(0), x.shape), err_msg=name)
 
 
 def test_any_tree_is_summed_leaf_by_leaf():

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
+from jfed.aggregate._rows import check_groups
 from jfed.algorithms._round.client import ClientSide, Received, Trained, check_not_cut
 from jfed.algorithms._round.combination import Combination, Combined
 from jfed.core import Cohort, Shared, Tree
@@ -62,6 +63,7 @@ class Aggregated(Stacked):
         """Applies the aggregator; the server steps if a client has reported."""
         of_clients = {"weights": trained.kept["weight"], "ids": trained.clients.ids}
         stack, extra_args = trained.kept["message"], of_clients | trained.of_round()
+        check_groups("federated", self.aggregator, stack, state)
         try:
             mean, after = self.aggregator.update(stack, state, params, **extra_args)
         except TypeError as error:

@@ -69,7 +69,9 @@ def _row(cell: Cell, parts: Made) -> dict[str, Any]:
     row |= {name: _terminal.human_bytes(need.total) for name, need in phases.items()}
     row |= {"available": _terminal.human_bytes(accelerator.memory), "fits": verdict}
     sent = None if time.sent is None else _terminal.human_bytes(time.sent / steps)
-    return row | {"sent": sent, "seconds": time.total / steps}
+    axes = time.by_axis if len(time.by_axis) > 1 else {}
+    by_axis = {f"over {axis}": _terminal.human_bytes(size / steps) for axis, size in axes.items()}
+    return row | {"sent": sent, **by_axis, "seconds": time.total / steps}
 
 
 def _evaluated(means: Any, test: Tree, population: Tree, state: Tree) -> dict[str, jax.Array]:

@@ -7,6 +7,7 @@ tensor          chooses the weights that the axis "tensor" splits
 cuts, stacks    where a program, and a loop over layers, can be cut; `assignment` chooses the stages
 stages          the gradient of a microbatch, and its division into the phases of each stage
 step, gathered  the gradient of a batch
+averaging       its compressed mean over the axis "data"; `lockstep` lets stages share an all-reduce
 recomputation   what a gradient keeps, by the memory of an accelerator
 pacing          keeps a compiler from postponing gradients
 packing, state  where parameters and the optimizer's state lie

@@ -21,6 +21,7 @@ from jfed._host import _machine
 from jfed.core import Tree
 from jfed.parallel._traced.packing import Buffers, Packing
 from jfed.parallel._traced.stages import Stage
+from jfed.parallel.pipeline._links import Links, Wire
 from jfed.parallel.pipeline.executor import _one_of
 from jfed.parallel.pipeline.weights import assigned, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
@@ -41,16 +42,22 @@ class _Carry(NamedTuple):
 
 
 class Pipeline:
-    """The stages of a model with their schedule."""
+    """The stages of a model with their schedule.
 
-    def __init__(self, stages: Sequence[Stage], schedule: Schedule, fill: float):
+    Attributes:
+      onward: how each stage sends to the next.
+      back: likewise, to the one before.
+    """
+
+    def __init__(self, stages: Sequence[Stage], schedule: Schedule, fill: float, links: Links):
         """`fill` is the value of unused buffers."""
         self._fill = fill
         self._stages, self._schedule, self._slots = stages, schedule, assigned(schedule)
         self._devices = schedule.op.shape[1]
         self._stage = schedule.chunk * self._devices + np.arange(self._devices)[None]  # [ticks, p]
-        self._onward = Packing([stage.onward for stage in stages[:-1]])
-        self._back = Packing([stage.back for stage in stages])
+        self.onward = [Wire(links.onward, stage.onward, stage.are_learned) for stage in stages[:-1]]
+        self.back = [Wire(links.back, stage.back) for stage in stages]
+        self._onward, self._back = (Packing([wire.types for wire in wires]) for wires in (self.onward, self.back))
         self._kept = Packing([stage.phases.kept for stage in stages])
         self._waiting = Packing([stage.phases.waiting if WEIGHT_GRADIENT in schedule.op else [] for stage in stages])
         self._sends_onward = (schedule.op == FORWARD) & (self._stage < len(stages) - 1)
@@ -65,13 +72,16 @@ class Pipeline:
         """The bytes of a device's slots for messages and activations."""
         return sum(nbytes(packing.shapes(count)) for packing, count in self._slotted())
 
-    def run(self, given: Callable[[int, jax.Array], Tree], learn: Callable, total: Tree) -> tuple[list, Tree]:
+    def run(
+        self, given: Callable[[int, jax.Array], Tree], learn: Callable, total: Tree, round: Any
+    ) -> tuple[list, Tree]:
         """The program of a device.
 
         Args:
           given: `(stage, microbatch) -> (weights, batch, key)`.
           learn: `(stage, total, gradients) -> total`.
           total: the sum of no gradients.
+          round: the number of the step, for compressors.
 
         Returns:
           The sums of the loss and of its count, which are 0 except on the last device, and the total.
@@ -84,8 +94,8 @@ class Pipeline:
             # Every operation sets both messages, so that none is sent before the tick's work is done.
             carry = carry._replace(onward=silence[0], back=silence[1])
             if kind == FORWARD:
-                return self._forward(s, given(s, microbatch), slot, carry)
-            carry, gradients = self._backward(kind, s, given(s, microbatch), slot, carry)
+                return self._forward(s, given(s, microbatch), slot, carry, round)
+            carry, gradients = self._backward(kind, s, given(s, microbatch), slot, carry, round)
             return carry if gradients is None else carry._replace(total=learn(s, carry.total, gradients))
 
         send, turns = _sender((self._sends_onward, 1), (self._sends_back, -1))
@@ -113,27 +123,32 @@ class Pipeline:
             kept, waiting = max(kept, 2), max(waiting, 2)
         return [(self._onward, inputs + 1), (self._kept, kept), (self._back, gradients + 1), (self._waiting, waiting)]
 
-    def _forward(self, s: int, given: Tree, slot: Any, carry: _Carry) -> _Carry:
-        h = self._onward.in_slot(carry.inputs, s - 1, slot.input) if s else []
+    def _forward(self, s: int, given: Tree, slot: Any, carry: _Carry, round: Any) -> _Carry:
+        h = self.onward[s - 1].received(self._onward.in_slot(carry.inputs, s - 1, slot.input)) if s else []
         y, kept = self._stages[s].phases.forward(given, h)
         carry = carry._replace(kept=self._kept.to_slot(carry.kept, s, slot.kept, kept))
         if s == len(self._stages) - 1:
             return carry._replace(loss=jax.tree.map(jnp.add, carry.loss, y))
-        return carry._replace(onward=self._onward.packed(s, y, self._fill))
+        *_, key = given
+        return carry._replace(onward=self._onward.packed(s, self.onward[s].sent(y, key, s, round), self._fill))
 
-    def _backward(self, kind: int, s: int, given: Tree, slot: Any, carry: _Carry) -> tuple[_Carry, list | None]:
+    def _backward(
+        self, kind: int, s: int, given: Tree, slot: Any, carry: _Carry, round: Any
+    ) -> tuple[_Carry, list | None]:
         """Any of the three backward operations; also returns the gradients of the weights, if it computes them."""
         phases, kept = self._stages[s].phases, self._kept.in_slot(carry.kept, s, slot.kept)
         if kind == WEIGHT_GRADIENT:
             waiting = self._waiting.in_slot(carry.waiting, s, slot.waiting)
             return carry, phases.weight_gradient(given, kept, waiting)
-        dy = self._back.in_slot(carry.gradients, s + 1, slot.gradient) if s + 1 < len(self._stages) else []
+        is_last = s + 1 == len(self._stages)
+        dy = [] if is_last else self.back[s + 1].received(self._back.in_slot(carry.gradients, s + 1, slot.gradient))
         if kind == BACKWARD:
             gradients, dh = phases.backward(given, kept, dy)
         else:
             gradients, (dh, waiting) = None, phases.input_gradient(given, kept, dy)
             carry = carry._replace(waiting=self._waiting.to_slot(carry.waiting, s, slot.waiting, waiting))
-        return carry._replace(back=self._back.packed(s, dh, self._fill)), gradients
+        *_, key = given
+        return carry._replace(back=self._back.packed(s, self.back[s].sent(dh, key, s, round), self._fill)), gradients
 
 
 def _sender(*directions: tuple[np.ndarray, int]) -> tuple[Callable[[Any, list[Buffers]], list[Buffers]], Any]:

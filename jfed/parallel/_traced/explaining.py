@@ -35,8 +35,8 @@ class MeshPlan(NamedTuple):
         "flops" of its forward pass over a microbatch, the "bytes" of its parameters on a device, and what it "sends".
       sent: by axis, the bytes that a device sends in a step; of a pipeline the device that sends most.
       messages: how many times a device waits for others in a step: at each collective, and each tick of a pipeline.
-      memory: the bytes of a device for "parameters", "optimizer", "gradients" and "activations", and for any
-        "constants" such as frozen weights. That for activations is an
+      memory: the bytes of a device for "parameters", "optimizer", "gradients" and "activations", for the state of an
+        "uplink", and for any "constants" such as frozen weights. That for activations is an
         estimate from the program, which a compiler usually undercuts.
       bubble: the fraction of a step in which the mean device of a pipeline is idle, by the counted operations.
       notes: sentences on what stays whole, and on what prevents even stages.
@@ -142,6 +142,8 @@ def explain(method: Algorithm, batch: Tree | None = None) -> MeshPlan:
         "gradients": gradient.bytes_of_gradients(),
         "activations": in_flight + (gradient.pipeline.bytes_kept() if stages else 0),
     }
+    if gradient.averaging is not None:
+        memory["uplink"] = gradient.averaging.storage.nbytes()
     if frozen := plan.frozen.layout.storage.nbytes() + gradient.bytes_of_constants():
         memory["constants"] = frozen
     sent = traffic.sent(request, training.optimizer, gradient)
@@ -172,7 +174,9 @@ def _stages(training: Training, gradient: BatchGradient) -> Iterator[dict[str, A
             "last": read[-1],
             "flops": float(chain.costs[span].sum()),
             "bytes": nbytes([local[i] for i in set(stage.reads)]),
-            "sends": nbytes(stage.onward) if s + 1 < len(gradient.stages) else 0,
+            "sends": nbytes(gradient.pipeline.onward[s].types)
+            if gradient.pipeline and s + 1 < len(gradient.stages)
+            else 0,
         }
 
 

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 from jax import lax
@@ -10,6 +11,7 @@ from jax.extend.core import ClosedJaxpr
 
 from jfed import tree
 from jfed.parallel._traced import splits, tracing
+from jfed.parallel._traced.averaging import Sending
 from jfed.parallel._traced.plan import Plan
 from jfed.parallel._traced.request import Request
 from jfed.parallel._traced.splits import Axis
@@ -30,18 +32,20 @@ class GatheredOnce(BatchGradient):
     def __init__(self, request: Request, plan: Plan):
         self._sharded, self._axis = plan, Axis("data", request.size("data"))
         self._partial_sums: set[int] = set()
-        frozen = dataclasses.replace(plan.frozen, layout=_gathered(plan.frozen.layout))
-        super().__init__(request, dataclasses.replace(plan, layout=_gathered(plan.layout), frozen=frozen))
+        frozen = dataclasses.replace(plan.frozen, layout=gathered_layout(plan.frozen.layout))
+        super().__init__(request, dataclasses.replace(plan, layout=gathered_layout(plan.layout), frozen=frozen))
         sums = [x.update(dtype=tree.wide_dtype(x)) for x in plan.layout.local]
         self.storage = Storage(sums, plan.layout.storage.devices, request.size("pipe"))
         self._gathers = [self._gather(plan.layout), self._gather(plan.frozen.layout)]
         self._scatter = _Move(self._sums, self.storage, self._scattered)
 
-    def __call__(self, params: Held, frozen: Held, batch: list, key: jax.Array) -> tuple[jax.Array, Held]:
+    def __call__(
+        self, params: Held, frozen: Held, batch: list, key: jax.Array, sending: Sending
+    ) -> tuple[jax.Array, Held, Any]:
         """Takes and returns a device's shards."""
         params, frozen = (gather(held) for gather, held in zip(self._gathers, (params, frozen), strict=True))
-        loss, gradient = super().__call__(params, frozen, batch, key)
-        return loss, self._scatter(gradient)
+        loss, gradient, state = super().__call__(params, frozen, batch, key, sending)
+        return loss, self._scatter(gradient), state
 
     def bytes_borrowed(self) -> int:
         """With the gathered weights."""
@@ -72,7 +76,7 @@ class GatheredOnce(BatchGradient):
             stacked = _in_buckets(gather, {i: shards[i][None] for i in own})
             return shards | {i: splits.joined(stacked[i], split) for i, split in own.items()}
 
-        return _Move(layout.storage, _gathered(layout).storage, whole)
+        return _Move(layout.storage, gathered_layout(layout).storage, whole)
 
     def _scattered(self, gradients: _Arrays) -> _Arrays:
         own = {i: split for i in gradients if (split := self._sharded.places[i].data)}
@@ -122,5 +126,6 @@ class _Move:
         return Held(self.arrays_of(None, held), buffers)
 
 
-def _gathered(layout: Layout) -> Layout:
+def gathered_layout(layout: Layout) -> Layout:
+    """The same places, which the axis "data" does not split."""
     return dataclasses.replace(layout, places=tuple(place._replace(data=None) for place in layout.places))

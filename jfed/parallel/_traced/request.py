@@ -12,6 +12,7 @@ from jax.sharding import Mesh
 from jfed import tree
 from jfed._base import _validate
 from jfed.core import Tree
+from jfed.parallel.pipeline._links import Links
 from jfed.parallel.replicated import _workers
 from jfed.parallel.schedules import Schedule
 
@@ -39,6 +40,8 @@ class Request(NamedTuple):
     gather_once: bool = False
     chooses_schedule: bool = False  # whether `schedule` is only the default
     gradient_norm: bool = False  # whether a round reports it
+    compression: Any = None  # of the gradients that cross the axis "data": an `averaging.Compression`
+    links: Links = Links()  # between stages
 
     def size(self, axis: str) -> int:
         """The number of devices along an axis."""

@@ -134,7 +134,7 @@ def way_of_partial_sums(eqn: Any, are_partial: Sequence[bool]) -> Way | None:
     """The way in which a linear operation works on partial sums, unless more bytes would then have to be added up."""
     name, result = eqn.primitive.name, eqn.outvars[0].aval
     terms = [v.aval for v, is_partial in zip(eqn.invars, are_partial, strict=True) if is_partial]
-    is_linear = name in _LINEAR_IN_FIRST or operations.kind(eqn) & Kind.VIEW
+    is_linear = (name in _LINEAR_IN_FIRST or operations.kind(eqn) & Kind.VIEW) and not eqn.params.get("is_compressed")
     if name in _SUMS:
         operands = [True] * len(are_partial)
     elif len(terms) == 1 and (name == "mul" or (is_linear and are_partial[0])):

@@ -30,7 +30,7 @@ operations.declare(_mark, operations.Row(operations.Kind.ELEMENTWISE, axes.eleme
 _mark.def_impl(lambda x, **_: x)
 _mark.def_abstract_eval(lambda x, **_: x)
 mlir.register_lowering(_mark, lambda context, x, **_: [x])
-ad.deflinear2(_mark, lambda dy, x, *, now, later: [_mark.bind(dy, now=later, later=now)])
+ad.deflinear2(_mark, lambda dy, x, *, now, later, **others: [_mark.bind(dy, now=later, later=now, **others)])
 batching.defvectorized(_mark)
 
 
@@ -58,10 +58,17 @@ class Stage(NamedTuple):
     trains: list[int]  # likewise, of its gradients
     onward: list  # the types of what it sends forward; the last stage "sends" the loss and the count
     back: list
+    are_learned: list[bool]  # for each array that it sends forward, whether that depends on weights
 
 
 def gradient(
-    forward: ClosedJaxpr, chain: Chain, cuts: Sequence[int], is_running: Sequence[bool], segments: bool
+    forward: ClosedJaxpr,
+    chain: Chain,
+    cuts: Sequence[int],
+    is_running: Sequence[bool],
+    *,
+    segments: bool,
+    is_compressed: bool,
 ) -> Gradient:
     """Differentiates the loss of a microbatch.
 
@@ -71,6 +78,7 @@ def gradient(
       cuts: the first operation of each stage after the first.
       is_running: for each parameter, whether it is a running statistic; further weights are frozen.
       segments: whether the backward pass computes the activations again, one segment at a time.
+      is_compressed: whether what crosses between stages is, so that it must not be a partial sum.
 
     Returns:
       The program, without calls.
@@ -100,7 +108,9 @@ def gradient(
         activations: dict[Any, Any] = {}
         for s, cut in enumerate([0, *cuts]):
             passes = {"now": s, "later": 2 * stages - s}
-            activations |= {v: _mark.bind(activations[v], **passes) for v in chain.crossing(cut)}
+            activations |= {
+                v: _mark.bind(activations[v], **passes, is_compressed=is_compressed) for v in chain.crossing(cut)
+            }
             known = {inputs[i]: x for (i, stage), x in arrays if stage in (s, None)} | {inputs[-1]: key}
             known |= {v: _mark.bind(x, **passes) for v, x in batch.items()} | activations
             values = chain.flow.function((list(known),), leaving[s], chain.checkpoints)(list(known.values()))
@@ -151,7 +161,7 @@ def divided(whole: Gradient, *, recompute: bool) -> list[Stage]:
     back: list[list] = [[]]  # entry s enters stage s - 1
     for s in range(whole.stages):
         back.append([v for v in needs(s, (gradients[s], back[s])) if stage_of.get(v, s) > s])
-    stages, onward = [], list(jaxpr.outvars[:2])
+    stages, onward, learned = [], list(jaxpr.outvars[:2]), flow.depending_on(place_of)
     for s in reversed(range(whole.stages)):
         results = onward, gradients[s], back[s]
         needed = needs(s, results)
@@ -160,7 +170,9 @@ def divided(whole: Gradient, *, recompute: bool) -> list[Stage]:
         ends = Variables((weights, batch, key), h, back[s + 1], *results)
         phases = split(own, ends, own.reached_from((weights, key)), recompute=recompute)
         trains = [i for stage, (i, _), _ in trained if stage == s]
-        stages.append(Stage(phases, [place_of[v] for v in weights], trains, _types(onward), _types(back[s])))
+        are_learned = [bool(variables(v) & learned) for v in onward]
+        reads = [place_of[v] for v in weights]
+        stages.append(Stage(phases, reads, trains, _types(onward), _types(back[s]), are_learned))
         onward = h
     return stages[::-1]
 

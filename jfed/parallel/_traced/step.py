@@ -15,9 +15,10 @@ from jfed._base._axis import permute
 from jfed._jax import bodies, kernels
 from jfed._jax.programs import run
 from jfed.collectives import _buckets
-from jfed.parallel._traced import pacing
+from jfed.parallel._traced import averaging, pacing
 from jfed.parallel._traced import plan as planning
 from jfed.parallel._traced import stages as staging
+from jfed.parallel._traced.averaging import Sending
 from jfed.parallel._traced.executor import Pipeline
 from jfed.parallel._traced.partition import Array, Partition, Role
 from jfed.parallel._traced.splits import PARTIAL, Axis, Split
@@ -40,6 +41,7 @@ class BatchGradient:
       borrowed: pairs of a parameter's place and a device that reads it without owning it.
       returned: likewise, of devices that compute a gradient for it.
       summed_over: for each parameter, the axes over which its gradient is added up at the end.
+      averaging: over the axis "data", if that compresses.
       computed_whole: by axis, the operations that all its devices compute whole.
     """
 
@@ -49,7 +51,11 @@ class BatchGradient:
         self._layout, self._devices, self._all_reduce = plan.layout, request.size("pipe"), request.all_reduce
         is_pipeline, running = request.schedule is not None, plan.are_running()
         self.recomputes = recompute = request.recompute is not False
-        whole = staging.gradient(*plan.traced, plan.cuts, running, segments=recompute and not is_pipeline)
+        segments, is_compressed = recompute and not is_pipeline, any(request.links)
+        whole = staging.gradient(*plan.traced, plan.cuts, running, segments=segments, is_compressed=is_compressed)
+        self.averaging = request.compression and averaging.of_layout(request.compression, plan.layout, running)
+        self._averaged = {i for i, is_running in enumerate(running) if self.averaging and not is_running}
+        self._of_workers: dict[int, int] = {}  # n for each of these whose devices have a term of the gradient
         self.summed_over: list[tuple[str, ...]] = [()] * len(running)
         self._is_one_pass = not is_pipeline and request.microbatches == 1
         self.computed_whole: dict[str, set[str]] = {}
@@ -61,7 +67,9 @@ class BatchGradient:
             whole = whole._replace(program=pacing.paced(whole.program, gradients, self._layout.mesh.shape))
         self._whole, self.loss = whole, whole.program.out_avals[0]
         self.stages = staging.divided(whole, recompute=recompute and is_pipeline)
-        self.pipeline = None if request.schedule is None else Pipeline(self.stages, request.schedule, request.fill)
+        self.pipeline = (
+            None if request.schedule is None else Pipeline(self.stages, request.schedule, request.fill, request.links)
+        )
         self.borrowed = self._visitors(lambda stage: stage.reads)
         self.returned = self._visitors(lambda stage: stage.trains)
         types, owners = self._layout.local, self._layout.storage.devices
@@ -85,9 +93,16 @@ class BatchGradient:
     def programs_of_devices(self) -> list[list[ClosedJaxpr]]:
         """For each device along the axis "pipe", the programs that communicate over other axes once a step."""
         # Outside `shard_map`, a permute would send from all devices, as `vmap` needs it.
-        reduced = meshes.shard_map(mesh=self._layout.mesh, in_specs=jax.P(), out_specs=jax.P())(self._reduced)
-        mapped = bodies.find(jax.make_jaxpr(reduced)(self._sums.shapes()).jaxpr, bodies.ShardMap)
-        return [[one.body for one in mapped]] * self._devices
+        on_mesh = meshes.shard_map(mesh=self._layout.mesh, in_specs=jax.P(), out_specs=jax.P())
+
+        def sent(total: Held, params: Held) -> Held:
+            if self.averaging is None:
+                return self._reduced(total)
+            sending = Sending(self.averaging.init(), jax.random.key(0), jnp.int32(0))
+            return self._mean(self._reduced(total), params, sending)[0]
+
+        program = jax.make_jaxpr(on_mesh(sent))(self._sums.shapes(), self._layout.storage.shapes())
+        return [[one.body for one in bodies.find(program.jaxpr, bodies.ShardMap)]] * self._devices
 
     @functools.cached_property
     def programs_of_stages(self) -> list[list[ClosedJaxpr]]:
@@ -105,10 +120,12 @@ class BatchGradient:
             programs_of.append([traced(phases.forward)(given, h), traced(phases.backward)(given, phases.kept, dy)])
         return programs_of
 
-    def __call__(self, params: Held, frozen: Held, batch: list, key: jax.Array) -> tuple[jax.Array, Held]:
+    def __call__(
+        self, params: Held, frozen: Held, batch: list, key: jax.Array, sending: Sending
+    ) -> tuple[jax.Array, Held, Any]:
         """Takes a device's part of the microbatches, [m, b, ...]; returns the loss, and the gradient in `storage`.
 
-        The key is that of the batch, or one for each microbatch, [m].
+        The key is that of the batch, or one for each microbatch, [m]. The third result is the state of an uplink.
         """
 
         def read(i: int) -> jax.Array:
@@ -120,10 +137,16 @@ class BatchGradient:
         if self.pipeline is None:
             (loss, count), total = self._accumulated(read, batch, key)
         else:
-            (loss, count), total = self._pipelined(self.pipeline, read, batch, key)
+            (loss, count), total = self._pipelined(self.pipeline, read, batch, key, sending.round)
         count = jnp.where(count == 0, 1, count)
         total = self._reduced(total)
-        return loss / count, jax.tree.map(lambda x: x / count.astype(x.dtype), total)
+        return loss / count, *self._mean(jax.tree.map(lambda x: x / count.astype(x.dtype), total), params, sending)
+
+    def _mean(self, gradient: Held, params: Held, sending: Sending) -> tuple[Held, Any]:
+        if self.averaging is None:
+            return gradient, sending.state
+        read = functools.partial(self._layout.storage.read, params)
+        return self.averaging(gradient, self._sums, self._of_workers, read, sending)
 
     def _partitioned(self, whole: staging.Gradient, axis: Axis, splits_batch: bool) -> staging.Gradient:
         program, of_weights, trained = whole.program, self.plan.places, len(whole.weights)
@@ -139,7 +162,15 @@ class BatchGradient:
         results = zip(places, splits, partition.results[2:], strict=True)
         are_partial = {i for i, split, result in results if split is None and result.placement is PARTIAL}
         for i in are_partial:
-            self._note_partial_sum(i, axis.name)
+            if axis.name == "data" and i in self._averaged:
+                self._of_workers[i] = axis.size
+            else:
+                self._note_partial_sum(i, axis.name)
+        if axis.name == "data" and (summed := self._averaged - are_partial):
+            messages.note(
+                f"The devices add up the gradient of {self.plan.names[min(summed)]} within the backward pass, so "
+                f"on_mesh compresses the sum of {len(summed)} such arrays, and not the term of each device."
+            )
         self.computed_whole[axis.name] = partition.computed_whole()
         if names := self.computed_whole[axis.name] & kernels.NAMES:
             messages.warn(
@@ -174,7 +205,7 @@ class BatchGradient:
         return [loss, count], Held(tree.wide(dict(zip(places, gradients, strict=True))), {})
 
     def _pipelined(
-        self, pipeline: Pipeline, read: Callable[[int], jax.Array], batch: list, key: jax.Array
+        self, pipeline: Pipeline, read: Callable[[int], jax.Array], batch: list, key: jax.Array, round: Any
     ) -> tuple[list, Held]:
         count = len(self._layout.places)
         owners: Sequence[Any] = [place.device for place in self.plan.places]
@@ -195,7 +226,7 @@ class BatchGradient:
             numbers = [sum_of.get((i, device), i) for i in self.stages[s].trains]
             return self._sums.added(total, device, dict(zip(numbers, gradients, strict=True)))
 
-        sums, total = pipeline.run(given, learn, self._sums.zeros())
+        sums, total = pipeline.run(given, learn, self._sums.zeros(), round)
         for (i, device), number in sum_of.items():
             gradient = permute(self._sums.read(total, number), "pipe", [(device, owners[i])])
             total = self._sums.added(total, owners[i], {i: gradient})

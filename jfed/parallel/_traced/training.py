@@ -15,10 +15,11 @@ from jfed._distributed import _virtual
 from jfed._host import _machine
 from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree
+from jfed.parallel._traced import averaging, recomputation, traffic, waste
 from jfed.parallel._traced import plan as planning
-from jfed.parallel._traced import recomputation, traffic, waste
+from jfed.parallel._traced.averaging import Sending
 from jfed.parallel._traced.frozen import FrozenShards
-from jfed.parallel._traced.gathered import GatheredOnce
+from jfed.parallel._traced.gathered import GatheredOnce, gathered_layout
 from jfed.parallel._traced.optimizer import Step
 from jfed.parallel._traced.state import Held, Layout, Place, Shards, Storage, by_device
 from jfed.parallel._traced.step import BatchGradient
@@ -45,6 +46,7 @@ class State(NamedTuple):
     optimizer: Shards
     step: Any  # [] int32, steps completed
     frozen: FrozenShards
+    uplink: Tree = ()  # the state of each device's compressor
 
 
 class CompiledParams:
@@ -66,7 +68,13 @@ def algorithm(request: planning.Request) -> Algorithm:
         request = request._replace(schedule=one_f_one_b_lockstep(request.size("pipe"), request.microbatches))
     step = Step(request.optimizer, plan.layout, jax.ShapeDtypeStruct((), jnp.result_type(float)))
     layouts = plan.layout, step.layout, plan.frozen.layout
-    gradient_for = _gradients(request, plan, sum(layout.storage.nbytes() for layout in layouts))
+    mean = request.compression and averaging.of_layout(
+        request.compression, gathered_layout(plan.layout), plan.are_running()
+    )
+    held = sum(layout.storage.nbytes() for layout in layouts) + (mean.storage.nbytes() if mean else 0)
+    gradient_for, of_uplink = _gradients(request, plan, held), mean.spec if mean else PartitionSpec()
+    if mean:
+        mean.note_parts()
     if request.memory is not None and request.schedule is not None:
         _check_memory(request.memory, layouts, gradient_for(request.batch))
     waste.warn(request, plan, lambda: traffic.sent(request, step, gradient_for(request.batch)))
@@ -89,7 +97,8 @@ def algorithm(request: planning.Request) -> Algorithm:
                 "on_mesh: init was given params with other dtypes than those of model.init. Cast the params to those "
                 "dtypes, or give on_mesh a model whose init returns your dtypes."
             )
-        return State._make([*started(plan.layout.distributed(params)), plan.frozen.packed()])
+        uplink = mean.started() if mean else ()
+        return State._make([*started(plan.layout.distributed(params)), plan.frozen.packed(), uplink])
 
     @_reverse.calling
     def round_fn(state: State, batch: Tree, key: jax.Array) -> tuple[State, dict]:
@@ -101,22 +110,28 @@ def algorithm(request: planning.Request) -> Algorithm:
         gradient_fn = gradient_for(batch)
         _optimizer.check_precision(request.params)
 
-        def on_each_device(trees: tuple[Shards, ...], microbatches: list, key: jax.Array) -> tuple:
+        def on_each_device(trees: tuple[Shards, ...], microbatches: list, key: jax.Array, sent: tuple) -> tuple:
             params, inner, frozen = (layout.on_device(shards) for layout, shards in zip(layouts, trees, strict=True))
-            loss, gradient = gradient_fn(params, frozen, microbatches, key)
+            uplink, number = sent
+            loss, gradient, uplink = gradient_fn(params, frozen, microbatches, key, Sending(uplink, key, number))
             both = step(gradient, gradient_fn.storage, loss.astype(float), params, inner)
             metrics = {"loss": loss}
             if request.gradient_norm:
                 metrics["gradient_norm"] = norm_of(plan, gradient_fn.storage, gradient)
-            return tuple(layout.off_device(held) for layout, held in zip(layouts[:2], both, strict=True)), metrics
+            shards = tuple(layout.off_device(held) for layout, held in zip(layouts[:2], both, strict=True))
+            return shards, uplink, metrics
 
         microbatches = [jnp.reshape(x, (request.microbatches, -1, *x.shape[1:])) for x in jax.tree.leaves(batch)]
-        in_specs = (of_params, of_optimizer, of_frozen), PartitionSpec(None, plan.batch_axes or None), PartitionSpec()
-        program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(specs[:2], PartitionSpec()))(on_each_device)
+        of_batch, whole = PartitionSpec(None, plan.batch_axes or None), PartitionSpec()
+        in_specs = (of_params, of_optimizer, of_frozen), of_batch, whole, (of_uplink, whole)
+        program = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(specs[:2], of_uplink, whole))(
+            on_each_device
+        )
+        sent = state.uplink, state.step if mean or any(request.links) else None
         trees = state.params, state.optimizer, state.frozen.shards
-        (params, inner), metrics = program(trees, microbatches, _typed(_keys.portable(key)))
+        (params, inner), uplink, metrics = program(trees, microbatches, typed(_keys.portable(key)), sent)
         changed = _placement.placed((params, inner, state.step + 1), specs[:3], mesh)
-        return State._make([*changed, state.frozen]), metrics
+        return State._make([*changed, state.frozen, mean.placed(uplink) if mean else ()]), metrics
 
     @functools.partial(jax.jit, out_shardings=jax.tree.map(lambda x: x.sharding, plan.layout.spread()))
     def params_fn(state: State) -> Tree:
@@ -181,6 +196,7 @@ def _check_memory(memory: float, layouts: Sequence[Layout], gradient: BatchGradi
         )
 
 
-def _typed(key: jax.Array) -> jax.Array:
+def typed(key: jax.Array) -> jax.Array:
+    """A key of JAX's newer kind."""
     is_typed = jax.dtypes.issubdtype(key.dtype, jax.dtypes.prng_key)
     return key if is_typed else jax.random.wrap_key_data(key, impl="threefry2x32")

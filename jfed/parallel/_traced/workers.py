@@ -23,6 +23,7 @@ from jfed._jax import programs
 from jfed._training import _declaration, _keys, _optimizer
 from jfed.core import Algorithm, Tree
 from jfed.parallel._traced import traffic
+from jfed.parallel._traced.averaging import Sending
 from jfed.parallel._traced.explaining import explain
 from jfed.parallel._traced.frozen import FrozenShards
 from jfed.parallel._traced.state import Held, Layout, Shards
@@ -154,7 +155,8 @@ class PlannedWorkers:
             model, inner, microbatches, key = given
             params, state = self.model.on_device(model), self.inner.on_device(inner)
             own_keys = jax.random.split(key, count) if count > 1 else key[None]
-            loss, gradient = gradient_fn(params, plan.frozen.layout.on_device(frozen), microbatches, own_keys)
+            weights = params, plan.frozen.layout.on_device(frozen)
+            loss, gradient, _ = gradient_fn(*weights, microbatches, own_keys, Sending())
             params, state = optimizer(gradient, gradient_fn.storage, loss.astype(float), params, state)
             metrics = {"loss": loss, "gradient_norm": norm_of(plan, gradient_fn.storage, gradient)}
             return self.model.off_device(params), self.inner.off_device(state), metrics

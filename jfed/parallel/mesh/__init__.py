@@ -9,8 +9,8 @@ islands       workers of DiLoCo whose models are split over devices
 """
 
 from jfed.parallel._traced.explaining import MeshPlan, explain
+from jfed.parallel.mesh._placement import MeshState
 from jfed.parallel.mesh.cohort import on_parts, put, specs_like, split_model
-from jfed.parallel.mesh.on_mesh import MeshState
 from jfed.parallel.mesh.pipedream import pipedream
 from jfed.parallel.mesh.predicting import predict_on_mesh
 from jfed.parallel.mesh.workers import islands

@@ -38,6 +38,7 @@ class Time(NamedTuple):
     idle: float  # in the bubble of a pipeline
     sending: Mapping[str, float]  # by axis
     sent: float | None  # bytes of a device, if they can be counted
+    by_axis: Mapping[str, int] = {}  # those of a planned mesh
 
     @property
     def total(self) -> float:
@@ -121,7 +122,7 @@ class Forecast:
         for axis, size in reversed(plan.mesh.items()):
             sending[axis] = plan.sent.get(axis, 0) / bandwidth(accelerator, size, inner=inner)
             inner *= size
-        return Time(computing, computing * plan.bubble / (1 - plan.bubble), sending, sum(plan.sent.values()))
+        return Time(computing, computing * plan.bubble / (1 - plan.bubble), sending, sum(plan.sent.values()), plan.sent)
 
 
 def bandwidth(accelerator: Accelerator, size: int, *, inner: int) -> float:

@@ -35,6 +35,7 @@ class MeshState(NamedTuple):
     params: Tree  # of a `Layered`, `Parts` with blocks [v, L / v, ...]; of another model, packed shards
     optimizer: Tree
     step: jax.Array  # [] int32, steps completed
+    uplink: Tree = ()  # the state of each device's compressor
 
 
 class Placing(NamedTuple):
@@ -206,11 +207,16 @@ def mean_loss(placing: Placing, loss: jax.Array) -> jax.Array:
     return lax.psum(loss, tuple(name for name in placing.mesh.axis_names if name in (*BATCH, "pipe")))
 
 
-def summed(all_reduce: Callable, mesh: Mesh, gradient: Tree, specs: Tree, *, also: str | None = None) -> Tree:
-    """Sums gradients over devices with other examples or tokens and the same part of the model, and over `also`."""
+def summed(
+    all_reduce: Callable, mesh: Mesh, gradient: Tree, specs: Tree, *, also: str | None = None, but: str | None = None
+) -> Tree:
+    """Sums gradients over devices with other examples or tokens and the same part of the model.
+
+    It sums over the axis `also` too, and not over `but`.
+    """
     leaves, structure = jax.tree.flatten(gradient)
     over = [
-        tuple(name for name in mesh.axis_names if name in (*BATCH, "sequence", also) and name not in split)
+        tuple(name for name in mesh.axis_names if name in (*BATCH, "sequence", also) and name not in {*split, but})
         for spec in jax.tree.leaves(specs)
         for split in [{name for names in axes_of(spec) for name in names}]
     ]

@@ -1,7 +1,7 @@
 """Training of one model over any mesh, whose axes split examples, blocks, layers, tokens, experts and parameters.
 
 `on_mesh` trains any `Model` over the axes data, pipe and tensor, by the plan that `jfed.parallel._traced` finds in its
-program. This module has the training of a `Layered` model, which is written for a mesh with any of `layered.AXES`:
+program. `_layered` has the training of a `Layered` model, which is written for a mesh with any of `layered.AXES`:
 
     data       gradients are summed over it; `fully_sharded` also shards parameters, gradients and the optimizer's
                state over it, and gathers a block's parameters where it is computed (FSDP, ZeRO-3)
@@ -19,39 +19,28 @@ Source: Rajbhandari et al. 2020 (arXiv:1910.02054), Narayanan et al. 2021 (arXiv
 Notation: L blocks, p stages, v chunks a stage, m microbatches, B examples in a batch, n devices along data.
 """
 
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import lax
-from jax.sharding import Mesh, PartitionSpec
+from jax.sharding import Mesh
 
-from jfed import _reverse, statistics
-from jfed import mesh as meshes
+from jfed import messages, statistics
 from jfed._base import _validate
 from jfed._distributed import _explicit
-from jfed._host import _machine
-from jfed._jax import bodies
 from jfed._training import _optimizer
 from jfed._user_code._values import has_value
 from jfed.core import Algorithm, Tree
 from jfed.models.losses import cross_entropy
 from jfed.models.parts import AnyModel
-from jfed.parallel import pipeline
-from jfed.parallel._traced import frozen, plan, recomputation, training
-from jfed.parallel.layers import conjugate
-from jfed.parallel.layers.layered import Functions, Layered, Parts
-from jfed.parallel.mesh import _placement
-from jfed.parallel.mesh._placement import MeshState, specs_like
-from jfed.parallel.mesh._unstacked import unstacked
-from jfed.parallel.pipeline._split_backward import lean
+from jfed.parallel._traced import averaging, frozen, plan, training
+from jfed.parallel.layers.layered import Layered
+from jfed.parallel.mesh import _layered, _placement
+from jfed.parallel.pipeline._links import links_of
 from jfed.parallel.replicated import _workers
 from jfed.parallel.schedules import Schedule
-from jfed.tree import nbytes, wide
 
 
 @_explicit.takes_mesh
@@ -65,6 +54,9 @@ def on_mesh(
     fully_sharded: bool = False,
     recompute: bool | None = None,
     all_reduce: Callable | None = None,
+    uplink: optax.GradientTransformation | str | None = None,
+    activations: optax.GradientTransformation | str | None = None,
+    activation_gradients: optax.GradientTransformation | str | None = None,
     fill: float = 0.0,
     stacked: bool = False,
     loss: Callable | None = None,
@@ -82,7 +74,7 @@ def on_mesh(
     plan.
 
     A `Layered` model can also use the axes "sequence", for the second axis of the batch, and "expert". It ignores
-    `key`.
+    `key` unless it compresses.
 
     The plan of a `Model`:
 
@@ -116,12 +108,18 @@ def on_mesh(
     A loop that reads the same weights in each step, a `lax.cond` and a `custom_vjp` are never cut into stages. The
     stages times the schedule's chunks must divide the layers of a `Layered` model.
 
+    A compressor sees what one device holds: its examples, its stage, and its shard of an array that "tensor" splits.
+    An uplink gets a tree like the params with `optax.MaskedNode` for all else, once for split arrays and once for whole
+    ones; of a `Layered` model, `Parts` with a list of the device's blocks. Its state lies beside these shards, and
+    restores only onto a mesh of the same sizes. With FSDP it implies `gather_once`.
+
     The optimizer's state lies in shards. To change a rate of `optax.inject_hyperparams` between rounds, change
     `state.optimizer.unpacked()`, and pack the result by `state.optimizer.with_values`.
 
     Guarantees:
-      * It equals one device with as many microbatches, up to the order of additions. Batch normalisation takes its
-        statistics over a whole microbatch, on whichever devices it lies; running statistics move once, by their mean.
+      * Without compressors it equals one device with as many microbatches, up to the order of additions. Batch
+        normalisation takes its statistics over a whole microbatch, on whichever devices it lies; running statistics
+        move once, by their mean.
       * A device holds no more than its part of the state, if the optimizer is elementwise. If the params do not fit on
         one device either, `jax.jit(lambda key: method.init(model.init(key)))` initialises them in parts.
       * `params(state)` has the structure of `model.init` on any mesh. Checkpoints restore onto any mesh; those of a
@@ -143,8 +141,12 @@ def on_mesh(
       recompute: keep only the inputs of a few segments or blocks (of a stage, in a pipeline), and compute the rest
         again for the gradient. By default an accelerator does so only if the step would not fit its memory, as a dry
         run counts it, and a CPU always. A pretrained transformer's default of `recompute` follows the same count.
-      all_reduce: sums gradients: an exact `(x, axis_name) -> sum`, by default `jax.lax.psum`; axis_name is a tuple for
-        several axes.
+      all_reduce: sums gradients: `(x, axis_name) -> sum`, by default `jax.lax.psum`; axis_name is a tuple for several
+        axes. A compressed one acts along "data" only.
+      uplink: compresses the gradient that each device along "data" has for its own examples, as in `data_parallel`.
+      activations: a compressor without state for what a stage sends to the next: each array of floats that has two or
+        more axes and depends on weights.
+      activation_gradients: likewise, for the gradients of these arrays on their way back.
       fill: the value of a pipeline's unused buffers and messages; NaN shows that none is read.
       stacked: give the optimizer a tree `Parts` of stacked blocks, [v, L / v, ...], instead of the params. It then
         differs from one device if it looks at shapes, names or norms. Needed to resume runs that were saved before this
@@ -179,7 +181,9 @@ def on_mesh(
     where = "on_mesh"
     _validate.at_least_one(where, "microbatches", microbatches, "use 1 to process the whole batch at once")
     optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
-    all_reduce = _workers.all_reduce_of(where, all_reduce)
+    compression = averaging.compression_of(where, mesh, uplink, all_reduce)
+    all_reduce = _workers.all_reduce_of(where, None if compression and uplink is None else all_reduce)
+    links = links_of(where, activations, activation_gradients)
     _validate.flags(where, fully_sharded=fully_sharded, stacked=stacked, gather_once=gather_once)
     _validate.flags(where, gradient_norm=gradient_norm)
     if recompute is not None:
@@ -194,6 +198,8 @@ def on_mesh(
     if _validate.is_concrete(fill) and (np.ndim(fill) or np.asarray(fill).dtype.kind not in "fiu"):
         raise ValueError(f"{where}(fill={_validate.shown(fill)}): give one number, such as 0.0 or float('nan').")
     table = _placement.table(where, mesh, schedule, microbatches)
+    if link := links.onward or links.back:
+        _check_stages(link.where, mesh)
     if not hasattr(model, "functions"):
         _validate.parts(where, model=model)
         if stacked:
@@ -222,9 +228,11 @@ def on_mesh(
             cuts=cuts,
             splits=splits or {},
             memory=memory,
-            gather_once=gather_once,
+            gather_once=gather_once or (fully_sharded and compression is not None),
             chooses_schedule=schedule is None,
             gradient_norm=gradient_norm,
+            compression=compression,
+            links=links,
         )
         return training.algorithm(request)
     of_plan = {"cuts": cuts, "splits": splits, "memory": memory, "gather_once": gather_once or None}
@@ -239,98 +247,22 @@ def on_mesh(
                 f"{where}({name}=...): this argument does not apply to a parallel.Layered model, which defines its own "
                 f"loss and how it is split. Leave out {name}=."
             )
-    model = cast(Layered, model)
-    placing = _placement.of(
-        where, model, mesh, chunks=1 if table is None else table.chunks, fully_sharded=fully_sharded
+    options = _layered.Options(
+        microbatches, table, fully_sharded, recompute, all_reduce, fill, stacked, compression, links
     )
-    functions, specs = placing.functions, placing.specs
-    optimizer = optimizer if stacked else unstacked(optimizer, model, placing.shapes)
+    return _layered.algorithm(cast(Layered, model), optimizer, mesh, options)
 
-    def block(params: Tree, h: Tree) -> Tree:
-        return functions.block(_over_data(conjugate.gathered, params, specs.blocks, lead=2), h)
 
-    gathering = functions._replace(block=block)
-
-    def program_for(*, recompute: bool) -> Callable:
-        if table is None:
-            return _accumulated(gathering, recompute)
-        return pipeline.run(gathering, table, pipeline.accumulated(), axis_name="pipe", recompute=recompute, fill=fill)
-
-    as_asked = program_for(recompute=recompute is not False)
-
-    def on_each_device(all_microbatches: Callable, parts: Parts, batch: Tree) -> tuple[jax.Array, Parts]:
-        batch, scale = _placement.in_microbatches(placing, batch, microbatches)
-        of_ends = specs.enter, specs.leave
-        enter, leave = _over_data(conjugate.gathered, (parts.enter, parts.leave), of_ends)
-        loss, total = all_microbatches(Parts(enter, parts.blocks, leave), batch, scale)
-        ends = _over_data(conjugate.scattered, (total.enter, total.leave), of_ends)
-        ends = _placement.summed(all_reduce, mesh, ends, of_ends, also="pipe")
-        blocks = _placement.summed(all_reduce, mesh, total.blocks, specs.blocks)
-        gradient = jax.tree.map(lambda x, g: g.astype(x.dtype), parts, Parts(ends[0], blocks, ends[1]))
-        passes = microbatches * placing.holders * mesh.shape.get("sequence", 1)  # each has measured running statistics
-        return _placement.mean_loss(placing, loss), statistics.scale(gradient, 1 / passes)
-
-    def specs_of(state: MeshState) -> MeshState:
-        return MeshState._make([specs, specs_like(state.optimizer, placing.shapes, specs), PartitionSpec()])
-
-    def init_fn(params: Tree) -> MeshState:
-        return _placement.started(
-            lambda parts: MeshState._make([parts, optimizer.init(parts), 0]), placing.parts(params), specs_of, mesh
+def _check_stages(where: str, mesh: Mesh) -> None:
+    """Refuses a compressor between stages if there are none, and says if it gets shards."""
+    sizes = dict(getattr(mesh, "shape", {}))
+    if sizes.get("pipe", 1) == 1:
+        raise ValueError(
+            f"{where}: it compresses what pipeline stages send to each other, and the mesh has one stage. Give the "
+            "mesh an axis 'pipe' of two or more devices, or give uplink= to compress gradients along 'data'."
         )
-
-    @_reverse.calling
-    def round_fn(state: MeshState, batch: Tree, key: jax.Array) -> tuple[MeshState, dict]:
-        del key
-        in_specs = specs, _placement.rows(where, placing, batch, microbatches)
-        _placement.check_layered(where, model, placing.shapes, batch, placing.holders * microbatches)
-        mapped = meshes.shard_map(mesh=mesh, in_specs=in_specs, out_specs=(PartitionSpec(), specs))
-        program = mapped(functools.partial(on_each_device, as_asked))
-        if recompute is None and _machine.on_accelerator() and not _machine.is_beside_accelerators(mesh):
-            keeping = mapped(functools.partial(on_each_device, program_for(recompute=False)))
-            program = keeping if _fits(keeping, state, batch) else program
-        value, gradient = program(state.params, batch)
-        updates, inner = optimizer.update(gradient, state.optimizer, state.params, value=value)
-        state = MeshState(_optimizer.stepped(state.params, updates), inner, state.step + 1)
-        return _placement.placed(state, specs_of(state), mesh), {"loss": value}
-
-    return Algorithm(
-        init_fn, round_fn, lambda state: _placement.joined(model, _optimizer.evaluated(state.params, state.optimizer))
-    )
-
-
-def _fits(gradient: Callable, state: MeshState, batch: Tree) -> bool:
-    """Whether a device has room for the gradient of a `Layered` model, beside its part of an old and a new state."""
-    of_device = bodies.find(jax.make_jaxpr(gradient)(state.params, batch).jaxpr, bodies.ShardMap)[0].body
-    params = nbytes(of_device.out_avals)  # as many as their gradient
-    states = 2 * params * nbytes(state) // nbytes(state.params)  # the optimizer's state is split like the parameters
-    return recomputation.fits([of_device], states + params)
-
-
-def _over_data(collective: Callable, tree: Tree, specs: Tree, lead: int = 0) -> Tree:
-    """Gathers or scatters the arrays that are sharded over "data"; their specs have `lead` more axes in front."""
-
-    def one(x: jax.Array, spec: PartitionSpec) -> jax.Array:
-        return collective(x, "data", tuple(spec).index("data") - lead) if "data" in spec else x
-
-    return jax.tree.map(one, tree, specs)
-
-
-def _accumulated(functions: Functions, recompute: bool) -> Callable:
-    """Gradients without a pipeline, summed over microbatches; has the signature of `pipeline.run`'s program."""
-    one = jax.checkpoint(functions.block) if recompute else lean(functions.block)
-
-    def program(parts: Parts, batch: Tree, scale: float) -> tuple[jax.Array, Parts]:
-        def loss(parts: Parts, batch: Tree) -> jax.Array:
-            h, _ = lax.scan(lambda h, block: (one(block, h), None), functions.enter(parts.enter, batch), parts.blocks)
-            return jnp.sum(wide(functions.leave(parts.leave, h, batch))) * scale
-
-        chunk = parts._replace(blocks=jax.tree.map(lambda x: x[0], parts.blocks))
-
-        def of_microbatch(batch: Tree) -> tuple[jax.Array, Parts]:
-            value, pull = statistics.vjp(lambda parts: loss(parts, batch), chunk)
-            return value, *pull(jnp.ones_like(value))
-
-        value, total = _workers.added_up(of_microbatch, batch)
-        return value, total._replace(blocks=jax.tree.map(lambda x: x[None], total.blocks))
-
-    return program
+    if others := [repr(name) for name, size in sizes.items() if size > 1 and name != "pipe"]:
+        messages.note(
+            "on_mesh compresses on each device the activations that it holds, so scales and selections depend on the "
+            f"devices along {' and '.join(sorted(others))}."
+        )

@@ -27,9 +27,8 @@ from jfed.parallel import pipeline
 from jfed.parallel._elementwise import check_elementwise, treatments
 from jfed.parallel.layers.layered import Layered, Parts
 from jfed.parallel.mesh import _placement
-from jfed.parallel.mesh._placement import specs_like
+from jfed.parallel.mesh._placement import MeshState, specs_like
 from jfed.parallel.mesh._unstacked import places_of
-from jfed.parallel.mesh.on_mesh import MeshState
 from jfed.parallel.schedules import fused, one_f_one_b
 
 
@@ -108,11 +107,11 @@ def pipedream(
 
     def specs_of(state: MeshState) -> MeshState:
         inner = Parts(*map(specs_like, state.optimizer, placing.shapes, placing.specs))
-        return MeshState._make([placing.specs, inner, PartitionSpec()])
+        return MeshState._make([placing.specs, inner, PartitionSpec(), ()])
 
     def init_fn(params: Tree) -> MeshState:
         def init(parts: Parts) -> MeshState:
-            return MeshState._make([parts, Parts(*map(optimizer.init, parts)), 0])
+            return MeshState._make([parts, Parts(*map(optimizer.init, parts)), 0, ()])
 
         return _placement.started(init, placing.parts(params), specs_of, mesh)
 

@@ -27,6 +27,7 @@ from jfed._host import _machine
 from jfed._jax import bodies
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
+from jfed.parallel.pipeline._links import Link, Wire, links_of
 from jfed.parallel.pipeline._split_backward import Phases, phases
 from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
@@ -41,6 +42,8 @@ def run(
     axis_name: str,
     recompute: bool,
     fill: float = 0.0,
+    activations: Any = None,
+    activation_gradients: Any = None,
 ) -> Callable:
     """The program of one device of a pipeline, `(given, batch, scale) -> (loss, result)`.
 
@@ -51,14 +54,17 @@ def run(
       axis_name: the axis of stages.
       recompute: keep the input of each stage only, and compute the rest again for the gradient.
       fill: the value of unused buffers and messages; NaN shows whether any is read.
+      activations: a compressor without state, or its words, for each array of two or more axes that a stage sends on.
+      activation_gradients: likewise, for the gradients of these arrays on their way back.
 
     Returns:
       A function of the initial state of `weights` (parts, blocks [v, l, ...]), a batch [m, b, ...], and the factor of
       each loss. Its loss is summed over examples on the device that has the last stage, and is 0 on the others.
       Gradients are those of the device's own examples and stages, in any map; nothing is summed over devices.
-      It can be differentiated in either mode, inside the map or around it.
+      It also takes the step's `key` and `round` for the compressors. Without compressors it can be differentiated in
+      either mode, inside the map or around it.
     """
-    slots = assigned(schedule)
+    slots, links = assigned(schedule), links_of("pipeline.run", activations, activation_gradients)
     tables = schedule.op, schedule.chunk, schedule.microbatch, slots._replace(counts=())
     p, v = schedule.op.shape[1], schedule.chunks
     operations = {
@@ -69,7 +75,7 @@ def run(
     }
 
     @_reverse.calling
-    def program(given: Any, batch: Tree, scale: float) -> tuple[jax.Array, Any]:
+    def program(given: Any, batch: Tree, scale: float, key: Any = None, round: Any = None) -> tuple[jax.Array, Any]:
         _check_batch(batch, schedule, axis_name)
         rank = lax.axis_index(axis_name)
         # With types, JAX would otherwise sum the gradients of shared weights within ticks that other stages do not run.
@@ -80,6 +86,14 @@ def run(
         h, phase, losses = _traced(functions, parts, read(batch, 0), p, recompute)
         device = _Device(functions, weights, phase, batch, scale, _filled(h, fill))
 
+        def delivered(link: Link | None, message: Tree, tick: _Tick, by: int) -> Tree:
+            if link is None:
+                return shifted(message, axis_name, by)
+            arrays, structure = jax.tree.flatten(message)
+            wire, own_key = Wire(link, arrays), None if key is None else jax.random.fold_in(key, tick.microbatch)
+            came = shifted(wire.sent(arrays, own_key, tick.chunk * p + rank, round), axis_name, by)
+            return jax.tree.unflatten(structure, wire.received(came))
+
         def tick_fn(carry: _Carry, row: tuple) -> tuple[_Carry, None]:
             op, chunk, microbatch, slot = jax.tree.map(lambda x: jnp.take(x, rank), row)
             tick = _Tick(chunk, microbatch, slot, (rank == 0) & (chunk == 0), (rank == p - 1) & (chunk == v - 1))
@@ -88,8 +102,8 @@ def run(
             cases = [(kind, case) for kind in operations if (schedule.op == kind).any() for case in _cases(kind, tick)]
             conditions = [(op == kind) & (tick.last == case.last) for kind, case in cases]
             carry = _one_of(conditions, [functools.partial(operations[kind], device, x) for kind, x in cases], carry)
-            inputs = written(carry.inputs, tick.slot.got_input, shifted(carry.onward, axis_name))
-            gradients = written(carry.gradients, tick.slot.got_gradient, shifted(carry.back, axis_name, -1))
+            inputs = written(carry.inputs, tick.slot.got_input, delivered(links.onward, carry.onward, tick, 1))
+            gradients = written(carry.gradients, tick.slot.got_gradient, delivered(links.back, carry.back, tick, -1))
             return carry._replace(inputs=inputs, gradients=gradients), None
 
         kinds = zip((h, phase.kept, h, phase.waiting), slots.counts, strict=True)

@@ -9,7 +9,7 @@ Notation: n devices, k bytes of the model.
 
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -53,6 +53,7 @@ class Traffic(NamedTuple):
     sent: float  # bytes, by the device that sends most
     seconds: Callable[[Link], float]
     bubble: float = 0.0
+    by_axis: Mapping[str, float] = {}  # likewise, if a mesh has several
 
 
 class Meter:
@@ -77,6 +78,7 @@ class Meter:
         computing = seconds / sharing / (1 if _machine.on_accelerator() else 1 - traffic.bubble)
         return {
             "step_bytes": traffic.sent / steps,
+            **{f"step_bytes_{axis}": sent / steps for axis, sent in traffic.by_axis.items()},
             "device_bytes": device_bytes(program),
             "pipeline_bubble": traffic.bubble,
             "step_seconds": seconds,
@@ -133,8 +135,9 @@ def traffic_of(step: Algorithm, devices: int, state: Tree, batch: Tree, program:
         return Traffic(sent, lambda link: 2 * link.alpha + sent * link.beta)
     if (training := _declaration.of(step).on_mesh) is not None:
         planned = of_plans.sent(training.request, training.optimizer, training.gradient_for(batch))
-        sent, bubble = planned.most(), parallel.explain(step, batch).bubble
-        return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, bubble)
+        sent, plan = planned.most(), parallel.explain(step, batch)
+        by_axis = plan.sent if len(plan.sent) > 1 else {}
+        return Traffic(sent, lambda link: planned.waits * link.alpha + sent * link.beta, plan.bubble, by_axis)
     pieces = _declaration.of(step).local_round
     if pieces is not None and pieces.local.team.planned is not None:
         return _of_planned_workers(pieces, state)

@@ -45,6 +45,7 @@ _RATE_AT = "learning rate at"  # a value that no function can name
 _OF_A_ROW = ("round", "seconds", "train_loss", "gradient_norm", "learning_rate", "tokens_per_second", "mfu")
 _TOTALS = ("trained_tokens", "bytes_up", "bytes_down", "bytes_sent")
 _OF_A_STEP = ("steps_a_round", "step_bytes", "step_seconds", "device_bytes", "pipeline_bubble")
+_BY_AXIS = ("step_bytes_data", "step_bytes_pipe", "step_bytes_tensor")
 _IN_MEMORY_ONLY = "needs all examples in memory, but this corpus is streamed."
 
 
@@ -169,7 +170,7 @@ class _OnDevices(_Language, batches.Distributed):
         """Those of the rows, and the costs of a step; an asynchronous server has no gradient of a whole batch."""
         lacking = {"gradient_norm"} if method is _strategies.asynchronous else set()
         of_links = {f"{name}_{link}" for name in ("step_seconds", "seconds_on") for link in costs.LINKS}
-        return {*_OF_A_ROW, *_TOTALS, *_OF_A_STEP, *of_links} - lacking
+        return {*_OF_A_ROW, *_TOTALS, *_OF_A_STEP, *_BY_AXIS * (method is _strategies.mesh), *of_links} - lacking
 
     def _throughput(self, examples: int) -> Throughput:
         with _processes.seen(self.is_together):
