@@ -51,7 +51,7 @@ _EXPERIMENTS = {  # by topic, also for experiments/README.md
     "Data parallelism: all-to-all, parameter servers and the ring": "ring_allreduce data_parallel_costs sync_vs_async "
     "diloco slow_links",
     "Model parallelism, hybrid parallelism and pipelines": "model_parallel_costs hybrid_alexnet pipeline_schedules "
-    "train_lm",
+    "compressed_stages train_lm",
     "Compression: quantisation and pruning": "quantization_bits pruning compression_frontier distributed_mean",
     "Federated methods: stragglers, imbalance and non-IID data": "fedavg_mnist fedprox_stragglers async_vs_sync "
     "fairness_qfedavg personalisation imbalance niid_bench scaffold_similarity adaptive_servers",

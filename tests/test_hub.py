@@ -32,6 +32,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             files = hub.commits[self.path.partition("?")[0].rpartition("/")[2]]
             body = json.dumps([{"type": "file", "path": x, "size": len(files[x]), "oid": "0" * 40} for x in files])
         elif self.path.startswith(f"/api/models/{NAME}"):
+            commit = OLD if f"/revision/{OLD}" in self.path else commit
             body = json.dumps({"id": NAME, "sha": commit, "siblings": [{"rfilename": x} for x in hub.commits[commit]]})
         elif self.path.startswith(f"/{NAME}/resolve/"):
             revision, file = self.path.split("/", 5)[4:]
@@ -129,6 +130,13 @@ def test_weights_come_from_the_commit_of_the_cached_config(hub):
     assert fetched(_hub.WEIGHTS) == SMALL | INDEX | SHARDS
     by_another_program("config.json")
     assert fetched(_hub.WEIGHTS) == hub.commits[NEW]
+
+
+def test_a_cache_without_a_list_of_files_keeps_its_commit(hub):
+    by_another_program("config.json")
+    hub.main, hub.commits[NEW] = NEW, {"config.json": "new", "model.safetensors": "new"}
+    assert fetched(_hub.SMALL_FILES) == SMALL
+    assert fetched(_hub.WEIGHTS) == SMALL | INDEX | SHARDS
 
 
 def test_an_adapter_needs_no_config_and_one_file_of_weights_no_shards(hub):

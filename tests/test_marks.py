@@ -1,5 +1,6 @@
 """What functions declare holds for them alone, and what jfed keeps about them ends with them."""
 
+import dataclasses
 import functools
 import gc
 import weakref
@@ -15,6 +16,7 @@ from jfed import algorithms, clients, data, local, models, run, sampling
 from jfed._base import _tracing
 from jfed._cpu import _kernels
 from jfed._jax.equality.digest import digest
+from jfed._training import _declaration
 
 KEY, PLAIN = jax.random.key(0), models.mlp(4, 8, 3)
 ROWS = {"x": np.ones((4, 4), np.float32), "y": np.arange(4) % 3}
@@ -96,3 +98,13 @@ def test_the_settings_of_a_trace_nest_and_a_compiled_function_sees_them():
             assert seen() == (True, True)
         assert seen() == (True, False)
     assert seen() == (False, False)
+
+
+def test_no_copy_of_a_record_keeps_what_was_known_of_a_replaced_function():
+    model = models.mlp(4, 3, 2)
+    wrapped = model._replace(apply=functools.wraps(model.apply)(lambda params, x, key=None: model.apply(params, 5 * x)))
+    assert model.scales_bytes and not models.mixed_precision(wrapped).scales_bytes
+    with pytest.raises(TypeError, match="model._replace"):
+        dataclasses.replace(model, apply=wrapped.apply)
+    method = algorithms.fedavg(local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=2))
+    assert _declaration.of(dataclasses.replace(method, round=lambda *given: method.round(*given))).round_by == "wrapper"

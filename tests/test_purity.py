@@ -48,6 +48,12 @@ class Noisy:
         return x + self.rng.randn()
 
 
+def noise_or_fresh(rng=None):
+    if rng is None:
+        rng = np.random.default_rng()
+    return rng.normal()
+
+
 def draws():
     rng, own, draw = np.random.default_rng(0), random.Random(0), np.random.default_rng(1).normal
 
@@ -80,6 +86,7 @@ def draws():
         "numpy": lambda x: x + np.random.normal(),
         "python": lambda x: x + random.gauss(0, 1),
         "unseeded of python": lambda x: x + random.Random().random(),
+        "fallback": lambda x: x + noise_or_fresh(),
         "seed of None": lambda x, seed=None: x + np.random.default_rng(seed).normal(),
         "closure": lambda x: x + own.random(),
         "bound": lambda x: x + draw(),
@@ -462,6 +469,20 @@ INITIALISED = {
 def test_an_initialiser_that_runs_in_each_round_is_refused(name):
     with pytest.raises(ValueError, match="draws from a generator"), jax.numpy_rank_promotion("allow"):
         trace(INITIALISED[name])
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda x: x + noise_or_fresh(np.random.default_rng(0)),
+        lambda x, seed=0: x + (np.random.default_rng() if seed is None else np.random.default_rng(seed)).normal(),
+        lambda x: x + (lambda rng: rng or np.random.default_rng())(np.random.default_rng(0)).normal(),
+    ],
+    ids=["statement", "expression", "or"],
+)
+def test_a_generator_without_a_seed_that_is_only_a_fallback_is_allowed(function):
+    with _purity.tracing(function):
+        assert jax.jit(function)(0.0) == pytest.approx(np.random.default_rng(0).normal())
 
 
 def test_a_function_may_read_what_its_caller_has_stored():

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 _ATTRIBUTE = "_jfed_marks"
+_OF_COMPUTATION = ("scales_bytes", "with_features", "methods")  # facts of a model that a wrapper may make untrue
 
 
 class LocalSteps(NamedTuple):
@@ -113,7 +114,8 @@ def of(function: Any) -> Marks:
     marks = _held(function).marks
     if are_own(function):
         return marks
-    return Marks(**{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)})
+    facts = marks.facts and {name: x for name, x in marks.facts.items() if name not in _OF_COMPUTATION}
+    return Marks(**{x.name: getattr(marks, x.name) for x in dataclasses.fields(Interface)} | {"facts": facts})
 
 
 def are_own(function: Any) -> bool:

@@ -22,7 +22,7 @@ class Record:
 
     def _facts(self) -> dict[str, Any]:
         """Those that differ from their defaults."""
-        fields = [field for field in dataclasses.fields(self) if not field.compare]
+        fields = [field for field in dataclasses.fields(self) if not field.compare and field.name[0] != "_"]
         return {x.name: getattr(self, x.name) for x in fields if getattr(self, x.name) is not x.default}
 
     def tree_flatten(self) -> tuple[tuple, None]:

@@ -15,6 +15,9 @@ class Running(NamedTuple):
     value: Tree
 
 
+Running.__module__ = "jfed.statistics"  # the name that stored states and descriptions of runs have
+
+
 def is_running(node: Any) -> bool:
     """Whether a node of `params` holds running statistics; for `jax.tree.map(..., is_leaf=is_running)`."""
     return isinstance(node, Running)

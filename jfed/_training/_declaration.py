@@ -198,9 +198,11 @@ class Declaration:
 
 def of(algorithm: Algorithm) -> Declaration:
     """The declaration of a method."""
-    declaration = getattr(algorithm, "declaration", None) or _own(algorithm.round)
+    own = _own(algorithm.round)
+    declaration = getattr(algorithm, "declaration", None) or own
     if declaration is not None:
-        return declaration
+        is_outdated = own is None and declaration.round_by == "jfed"  # as by `dataclasses.replace`
+        return _inherited(declaration, algorithm.round) if is_outdated else declaration
     copied = marked_on(algorithm.round)  # by `functools.wraps` or `jax.jit`
     return Declaration(round_by="unknown") if copied is None else _inherited(copied, algorithm.round)
 

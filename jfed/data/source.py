@@ -7,6 +7,7 @@ Notation: N clients, E examples.
 """
 
 import contextlib
+import dataclasses
 import json
 import os
 from collections.abc import Callable, Iterable
@@ -31,13 +32,27 @@ class Source(NamedTuple):
       size: [N] int32, number of rows of each client.
       row: of jax.ShapeDtypeStruct: one row of each leaf that `load` returns.
       load: client -> its examples, leaves [size[i], ...], numpy.
-      read: rows -> those examples, where rows count through all clients; None if only `load` can read.
     """
 
     size: np.ndarray
     row: Tree
     load: Callable[[int], Tree]
-    read: Callable | None = None
+
+    @property
+    def read(self) -> Callable | None:
+        """Rows -> those examples, where rows count through all clients; None if only `load` can read."""
+        return self.load.read if isinstance(self.load, _WithRows) else None
+
+
+@dataclasses.dataclass(frozen=True)
+class _WithRows:
+    """A `load` that can also read single rows."""
+
+    load: Callable[[int], Tree]
+    read: Callable
+
+    def __call__(self, client: int) -> Tree:
+        return self.load(client)
 
 
 @messages.passes_doubts_on

@@ -34,8 +34,6 @@ from jfed.models._attention import of_jax
 from jfed.models._inner import methods
 from jfed.models.inner_layers import Layers, layers_of
 
-_OF_COMPUTATION = ("scales_bytes", "with_features", "methods")  # which a wrapper of `apply` may make untrue
-
 
 @jax.tree_util.register_pytree_node_class
 @dataclasses.dataclass(frozen=True)
@@ -70,12 +68,13 @@ class Model(Record):
     converted: Any = fact()
     graph_parts: Any = fact()
     members: tuple["Model", ...] = fact(())
+    _described: Callable | None = fact()
 
     def __post_init__(self) -> None:
         known, given = dict(_marks.of(self.apply).facts or {}), self._facts()
-        if not _marks.are_own(self.apply):
-            known = {name: x for name, x in known.items() if name not in _OF_COMPUTATION}
-        vars(self).update(known | given)
+        if self._described not in (None, self.apply):
+            raise TypeError("dataclasses.replace(model, apply=...) would keep the old facts. Use model._replace.")
+        vars(self).update(known | given, _described=self.apply)
         if given:
             _marks.add(self.apply, facts=known | given)
 

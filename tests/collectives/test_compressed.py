@@ -250,7 +250,7 @@ DRAWS = [*itertools.product(["ring", *HALVES], ["key", "round"]), ("gathered", "
 def test_it_is_unbiased_if_the_compressor_is(kind, draws):
     """In `round` it fails if a sum is encoded by what its parts were drawn from."""
     compressor = compress.quantize(1) if draws == "key" else compress.random_k(0.5)
-    x = np.random.default_rng(0).normal(size=(4 if kind == "butterfly" else 3, 12))
+    x = np.random.default_rng(0).normal(size=(4 if kind == "butterfly" else 3, 12)).astype("f")
     all_reduce = (KINDS | HALVES)[kind](compressor)
 
     def once(i):

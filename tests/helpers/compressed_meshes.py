@@ -44,7 +44,7 @@ LINKS = {
     "none": (None, lambda x: x, False),
     "shrunk": (SHRINKING, _shrunk, False),
     "top-k": (compress.top_k(0.5), _largest, False),
-    "chain": (optax.chain(optax.clip(0.1), SHRINKING), lambda x: _shrunk(np.clip(x, -0.1, 0.1)), False),
+    "chain": (optax.chain(optax.scale(0.9), SHRINKING), lambda x: _shrunk(0.9 * x), False),
     "top-k with feedback": (compress.error_feedback(compress.top_k(0.5)), _largest, True),
     "sign with feedback": (
         compress.error_feedback(compress.scaled_sign()),

@@ -1,5 +1,6 @@
 """Finds the files of a pretrained model: in a folder, or by name on huggingface.co, through the user's cache."""
 
+import contextlib
 import functools
 import os
 import re
@@ -75,8 +76,10 @@ def _snapshot(where: str, hub: Any, name: str, files: Sequence[str], revision: s
 
 
 def _first_snapshot(where: str, hub: Any, name: str, files: Sequence[str], revision: str | None) -> Path:
+    with contextlib.suppress(hub.errors.RevisionResolutionError):  # a copy without a list of files keeps its commit
+        revision = hub.resolve_revision(name, revision=revision, local_files_only=True).resolved
     try:
-        info = hub.model_info(name, revision=revision, timeout=_PATIENCE)
+        info = hub.model_info(name, revision=revision, timeout=min(_PATIENCE, hub.constants.HF_HUB_ETAG_TIMEOUT))
     except Exception as error:
         try:
             copy = Path(hub.snapshot_download(name, revision=revision, local_files_only=True))

@@ -10,7 +10,7 @@ import functools
 import inspect
 import sys
 import types
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from jfed._host import _torch
@@ -102,6 +102,7 @@ class _Frame:
         self._outer: set[str] = set()  # declared as nonlocal or global
         self._results: list[Value] = []
         self._branches = 0
+        self._fallbacks: set[ast.AST] = set()
         self._calls_init = False  # perhaps of a layer that it has made before
 
     def result_of(self, node: _source.Function, args: list[Value], named: dict[str, Value], other: Value) -> Value:
@@ -143,6 +144,7 @@ class _Frame:
                     (id(self._value(holder).known), WHOLE), Value(), self._tests_of_state(), is_reset=True
                 )
             case ast.If(test=test) | ast.While(test=test):
+                self._note_fallbacks(test, node.body, node.orelse)
                 self._branch(self._used(test), [*node.body, *node.orelse])
             case ast.For(target=target, iter=source):
                 items = self._used(source)
@@ -178,6 +180,18 @@ class _Frame:
         self._branches -= 1
         if len(self._results) == results:  # after a return, the rest of the function depends on the test too
             self.guards = before
+
+    def _note_fallbacks(self, test: ast.expr, body: Sequence[ast.AST], orelse: Sequence[ast.AST]) -> None:
+        """Notes the code that runs only for want of a seed or a generator, unless that is known to be None."""
+        match test:
+            case ast.UnaryOp(op=ast.Not(), operand=operand):
+                self._note_fallbacks(operand, orelse, body)
+            case ast.Compare(left=left, ops=[ast.Is()], comparators=[ast.Constant(value=None)]):
+                self._note_fallbacks(left, orelse, body)
+            case ast.Compare(left=left, ops=[ast.IsNot()], comparators=[ast.Constant(value=None)]):
+                self._note_fallbacks(left, body, orelse)
+            case ast.Name() | ast.Attribute() | ast.Subscript() if self._value(test).known is not None:
+                self._fallbacks.update(x for one in orelse for x in ast.walk(one))
 
     def _guarded(self, value: Value) -> Value:
         return value._replace(reads=value.reads | self.guards)
@@ -315,7 +329,10 @@ class _Frame:
                     self._assign(loop.target, self._used(loop.iter), loop.iter)
                 value, self.variables = _joined(*map(self._used, _source.expressions(node))), before
                 return value
+            case ast.BoolOp(op=ast.Or(), values=[first, *others]):
+                self._note_fallbacks(first, [], others)
             case ast.IfExp():
+                self._note_fallbacks(node.test, [node.body], [node.orelse])
                 test, guards = self._used(node.test), self.guards
                 self.guards |= test.reads
                 value, self.guards = _joined(test, self._used(node.body), self._used(node.orelse)), guards
@@ -400,7 +417,9 @@ class _Frame:
     def _hidden_draw(self, node: ast.Call, callee: Any, given: list[Value]) -> Value:
         """The draw of a library's function from a generator that the call does not name."""
         name = _source.last_name(node.func)
-        if self.flow.sees_unseeded and name in _snapshot.MAKERS and all(x.known is None for x in given):
+        is_new = name in _snapshot.MAKERS and _snapshot.is_of(callee, "numpy", "random") and node not in self._fallbacks
+        is_new &= "seed" not in self.function.__code__.co_names  # a method that may follow
+        if self.flow.sees_unseeded and is_new and all(x.known is None for x in given):
             is_cached = self._tests_of_state()
             return Value(frozenset(() if is_cached else [self._read(node.func, (0, WHOLE), is_draw=True)]))
         package = "numpy" if name == "rvs" else "torch" if name in _DRAWS_OF_TORCH else None

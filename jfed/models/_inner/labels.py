@@ -144,7 +144,6 @@ def layer[**Others](function: Callable[Concatenate[Tree, Others], Any]) -> Calla
 
 
 def _as_layer(call: Callable, params: Tree, args: tuple, named: dict[str, Any]) -> Any:
-    """An inner function that named the context `wanted` could not be pickled."""
     if not _tracing.now().labels_layers:
         return call(*args, **named)
     with within(params, names_all=False):

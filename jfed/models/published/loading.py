@@ -214,10 +214,10 @@ def pretrained(
     encoder's `LSTM` step is left out with a warning. A sentence encoder's `Dense` modules are frozen, even when all
     parameters are trained, and need safetensors files.
 
-    If another program has filled the cache, jfed asks the hub what is missing; without an answer in 5 s, it uses the
-    cache and warns. Missing files are downloaded or named, and the error for a damaged one names the command that
-    replaces it. jfed waits `HF_HUB_ETAG_TIMEOUT` seconds for an answer, 10 by default, but at most 20 for the list of
-    files and 600 for the first answer about a file. `HF_HUB_DOWNLOAD_TIMEOUT` limits the pauses within a download.
+    If another program has filled the cache, jfed downloads what the hub lists as missing from the cached commit;
+    without an answer, it uses the cache and warns. The error for a damaged file names the command that replaces it.
+    jfed waits `HF_HUB_ETAG_TIMEOUT` seconds for an answer, 10 by default, but at most 20 for the list of files.
+    `HF_HUB_DOWNLOAD_TIMEOUT` limits the pauses within a download.
 
     On a `mesh`, the matrices of blocks are split as in Megatron-LM, and tables of tokens by their width. The number of
     devices need not divide the number of heads, but less is sent if it does. The shards have automatic axes on any

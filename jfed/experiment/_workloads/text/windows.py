@@ -12,7 +12,7 @@ import numpy as np
 
 from jfed.core import Population, Tree
 from jfed.data._corpus._token_shards import Joined
-from jfed.data.source import Source
+from jfed.data.source import Source, _WithRows
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -84,7 +84,7 @@ class Windows:
             return {"x": own[:-1].reshape(-1, self.length), "y": own[1:].reshape(-1, self.length)}
 
         row = dict.fromkeys("xy", jax.ShapeDtypeStruct((self.length,), self.tokens.dtype))
-        return Source(self.size.astype(np.int32), row, load, self.read)
+        return Source(self.size.astype(np.int32), row, _WithRows(load, self.read))
 
 
 class Text(NamedTuple):
