@@ -48,7 +48,7 @@ LINKS = {
     "top-k with feedback": (compress.error_feedback(compress.top_k(0.5)), _largest, True),
     "sign with feedback": (
         compress.error_feedback(compress.scaled_sign()),
-        lambda x: np.abs(x).mean() * np.sign(x),
+        lambda x: np.abs(x).mean() * np.where(x < 0, -1, 1),
         True,
     ),
 }

@@ -21,9 +21,10 @@ def page():
     return names
 
 
-def test_both_steps_of_the_page_learn(page):
+def test_the_steps_of_the_page_learn(page):
     of_zeros = jnp.mean(page["batch"]["y"] ** 2)
     assert float(page["value"]) < of_zeros / 3 and float(page["pipeline_value"]) < of_zeros / 3
+    assert float(page["values"][-1]) < of_zeros / 3
 
 
 def by_hand(page):

@@ -117,9 +117,9 @@ FAULTS = [
     ),
     Fault(
         "house: a wrapper of a model keeps the features of the plain one",
-        "jfed/models/interface.py",
-        "if not _marks.are_own(self.apply):",
-        "if False:",
+        "jfed/_base/_marks.py",
+        " if name not in _OF_COMPUTATION}",
+        "}",
         "tests/test_marks.py -k facts",
     ),
     Fault(
@@ -132,8 +132,8 @@ FAULTS = [
     Fault(
         "house: a new model of the same function forgets its facts",
         "jfed/models/interface.py",
-        "vars(self).update(known | given)",
-        "vars(self).update(given)",
+        "vars(self).update(known | given, ",
+        "vars(self).update(given, ",
         "tests/test_marks.py -k facts",
     ),
     Fault(

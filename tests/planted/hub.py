@@ -20,7 +20,7 @@ FAULTS = [
     Fault(
         "hub: the first answer has no time limit",
         "jfed/_host/_hub/download.py",
-        ", timeout=_PATIENCE",
+        ", timeout=min(_PATIENCE, hub.constants.HF_HUB_ETAG_TIMEOUT)",
         "",
         "tests/test_hub.py -k silent_hub",
     ),

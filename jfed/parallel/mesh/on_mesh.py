@@ -146,7 +146,8 @@ def on_mesh(
       uplink: compresses the gradient that each device along "data" has for its own examples, as in `data_parallel`.
       activations: a compressor without state for what a stage sends to the next: each array of floats that has two or
         more axes and depends on weights.
-      activation_gradients: likewise, for the gradients of these arrays on their way back.
+      activation_gradients: likewise, for the gradients of these arrays on their way back. They are those of a
+        microbatch's loss, and for a `Layered` model those of the batch's, which matters to a fixed threshold.
       fill: the value of a pipeline's unused buffers and messages; NaN shows that none is read.
       stacked: give the optimizer a tree `Parts` of stacked blocks, [v, L / v, ...], instead of the params. It then
         differs from one device if it looks at shapes, names or norms. Needed to resume runs that were saved before this
