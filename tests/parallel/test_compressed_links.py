@@ -24,7 +24,9 @@ ALL_AXES = {"tensor": 2, "data": 2, "pipe": 2}
     [
         Draw("linen", ALL_AXES, "zb_h1", True, RING, "top-k with feedback", "shrunk", "chain"),
         Draw("layered", ALL_AXES, "interleaved", True, RING, "sign with feedback", "chain", "shrunk"),
-        Draw("own", ALL_AXES, "gpipe", False, RING, "top-k with feedback", "shrunk", "shrunk"),
+        pytest.param(
+            Draw("own", ALL_AXES, "gpipe", False, RING, "top-k with feedback", "shrunk", "shrunk"), marks=slow
+        ),
     ],
     ids=lambda draw: draw.library,
 )
@@ -59,13 +61,15 @@ def test_an_uplink_means_what_it_does_in_data_parallel(options):
     own_models.assert_close(*(one.params(meshes.trained(one, model.init(KEY))) for one in methods))
 
 
+@slow
 def test_power_sgd_in_stages_is_exact_for_gradients_of_its_rank():
     model, batch = models.mlp(8, 16, 16, 16, 8), jax.tree.map(lambda x: np.tile(x[:2].T, 2).T, BATCH)
     options = {"uplink": compress.error_feedback(compress.power_sgd(2)), "all_reduce": RING, "tolerance": 1e-4}
     own_models.assert_trains_as_one_device(model, batch, {"pipe": 2, "data": 2}, optax.sgd(0.1), **options)
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[slow] * (name != "small")) for name in own_models.MODELS])
+@slow
+@pytest.mark.parametrize("name", own_models.MODELS)
 def test_any_model_trains_as_on_one_device_through_links_that_lose_nothing(name):
     exact = dict.fromkeys(("uplink", "activations", "activation_gradients"), compress.top_k(1.0))
     own_models.assert_trains_as_one_device(*own_models.model_of(name), ALL_AXES, all_reduce=RING, **exact)
@@ -104,6 +108,7 @@ def test_eight_bits_send_a_quarter_and_the_compiled_step_sends_what_the_plan_say
     assert permutes and not [line for line in permutes if re.match(r"f32\[\d{3,}", line)]
 
 
+@slow
 def test_the_state_of_an_uplink_resumes_in_another_order_of_axes_and_is_refused_on_another_mesh(tmp_path):
     model = meshes.MODELS["linen"]()
     first, same, other = (
@@ -133,7 +138,7 @@ def test_a_link_that_cannot_act_is_refused(sizes, options, words):
         parallel.explain(own_models.method_of(meshes.MODELS["linen"](), BATCH, sizes, **options))
 
 
-@pytest.mark.parametrize("library", ["linen", "layered"])
+@pytest.mark.parametrize("library", ["linen", pytest.param("layered", marks=slow)])
 @pytest.mark.parametrize("link", ["uplink", "activations", "activation_gradients"])
 def test_a_derivative_through_packed_messages_is_refused_or_passes_straight_through(library, link):
     model = meshes.layered() if library == "layered" else meshes.MODELS[library]()
