@@ -41,6 +41,7 @@ jax.config.update("jax_traceback_in_locations_limit", 0)  # only profilers read 
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects: looking for garbage took a tenth of the time
 
 HERE = Path(__file__).parent
+WITHOUT_WHEELS = {"dp_accounting", "h5py", "jax_privacy", "pymetis"} if sys.version_info >= (3, 15) else set()
 LEFT_OUT = {
     (file, name) for file, *names in map(str.split, (HERE / "left_out.txt").read_text().splitlines()) for name in names
 }
@@ -164,6 +165,17 @@ def pytest_collection_modifyitems(config, items):
         paths.sort(key=lambda path: essentials.place_of(below_tests(path)))
     places = {path: place for place, path in enumerate(paths)}
     items.sort(key=lambda item: (places[item.path], group_of(item)))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    """Skips a test that has missed a package which README's command cannot install on this Python."""
+    report, error = (yield), call.excinfo and call.excinfo.value
+    while error is not None and not isinstance(error, ModuleNotFoundError):
+        error = error.__cause__ or error.__context__
+    if report.failed and error is not None and error.name in WITHOUT_WHEELS:
+        report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1], f"needs {error.name}")
+    return report
 
 
 def start_hypothesis():

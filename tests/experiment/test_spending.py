@@ -4,7 +4,6 @@ import csv
 import re
 from unittest import mock
 
-import dp_accounting as dp
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -16,6 +15,8 @@ from jfed import algorithms, experiment, messages, privacy, report
 from jfed._training import _declaration
 from jfed.experiment import kept
 from jfed.experiment._protections import secret, signal
+
+dp = pytest.importorskip("dp_accounting")
 
 
 def killed(row, *args, **values):

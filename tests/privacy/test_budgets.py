@@ -1,6 +1,5 @@
 """The mechanisms of privacy budgets, against plain loops and against dp-accounting."""
 
-import dp_accounting as dp
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -12,6 +11,8 @@ from helpers.small_comparisons import cells_of, model_for
 from jfed import algorithms, clients, core, data, local, privacy, run
 from jfed._training._summands import Parted, Protection
 from jfed.privacy import _by_size, _norms, _whole, users
+
+dp = pytest.importorskip("dp_accounting")
 
 RATE = 0.1
 WORK = local.sgd(lambda w, x, key: jnp.sum((w[None] - x) ** 2, 1) / 2, optax.sgd(RATE), batch_size=10)

@@ -1,6 +1,5 @@
 """The default clipping norm of a budget, the noise that a model then gets, and the bits of distributed DP."""
 
-import dp_accounting as dp
 import jax
 import jax.numpy as jnp
 import methods
@@ -13,6 +12,8 @@ from jfed import algorithms, clients, compress, core, data, local, privacy, run,
 from jfed._training import _declaration
 from jfed._training._summands import packed, unpacked
 from jfed.privacy import _norms
+
+dp = pytest.importorskip("dp_accounting")
 
 NUMBERS = 25_000
 PUSHING = local.sgd(lambda w, x, key: x * w[0], optax.sgd(1.0), batch_size=1)  # an update has the norm of its example
