@@ -212,8 +212,7 @@ def mesh(
         )
     if gather_once is None:
         gather_once = fsdp and (sizes.get("pipe", 1) > 1 or _is_bound_by_latency(model))
-    needed = {"pipe", "data"} if uplink is not None else {"pipe"}
-    used = {axis: size for axis, size in sizes.items() if size > 1 or axis in needed} or {"data": 1}
+    used = {axis: size for axis, size in sizes.items() if size > 1 or axis == "pipe"} or {"data": 1}
     return parallel.on_mesh(
         model,
         optimizer,

@@ -50,7 +50,7 @@ _A_ROUND = {  # columns that are the mean over all rounds of a count of clients
     "counted_a_round": "reports",
 }
 _OF_PRIVACY = ("epsilon", "epsilon_lower_bound", "inversion_psnr", "tokens_recovered")
-_BY_AXIS = {f"step_bytes_{axis}": (f"over {axis}, MB", 1e-6) for axis in ("data", "pipe", "tensor")}
+_BY_AXIS = {f"step_bytes_{axis}": (f"a step over {axis}, kB", 1e-3) for axis in ("data", "pipe", "tensor")}
 _OF_STEPS = {  # likewise, of training on several devices
     "step_bytes": ("sent a step, MB", 1e-6),
     **_BY_AXIS,

@@ -156,3 +156,21 @@ def test_a_derivative_through_packed_messages_is_refused_or_passes_straight_thro
     else:
         with pytest.raises(ValueError, match="has no derivative"):
             derivative(**{link: "quantize:8"})
+
+
+def test_a_mask_between_the_stages_of_a_layered_model_travels_exactly():
+    functions = parallel.Functions(
+        lambda w, batch: (batch["x"] @ w, jnp.where(batch["x"] > -1, batch["x"], -jnp.inf)),
+        lambda w, h: (jnp.tanh(h[0] @ w) * jnp.exp(h[1]), h[1]),
+        lambda w, h, batch: jnp.sum(h[0] @ w, axis=-1) ** 2,
+    )
+    parts = parallel.Parts(jnp.eye(8), jnp.eye(8)[None, None], jnp.eye(8))
+
+    def loss(**links):
+        table, weights = parallel.schedules.gpipe(2, 1), parallel.pipeline.accumulated()
+        program = parallel.pipeline.run(functions, table, weights, axis_name="pipe", recompute=False, **links)
+        on_stages = jax.vmap(lambda: program(parts, {"x": BATCH["x"][None]}, 1.0)[0], axis_name="pipe", axis_size=2)
+        return float(jax.jit(on_stages)().sum())
+
+    exact, compressed = loss(), loss(activations="quantize:8", activation_gradients="quantize:8")
+    assert compressed != exact and compressed == pytest.approx(exact, rel=0.02)

@@ -53,7 +53,7 @@ def compression_of(where: str, mesh: Any, uplink: Any, all_reduce: Any) -> Compr
             "axis 'data', and the mesh has no such axis. Add that axis, or give activations= to compress what "
             "pipeline stages send."
         )
-    uplink = named(uplink) if isinstance(uplink, str) else uplink
+    uplink = named(uplink, num_clients=mesh.shape["data"]) if isinstance(uplink, str) else uplink
     _workers.mean(where, _workers.Workers(mesh.shape["data"], "data", mesh), all_reduce, uplink)
     return Compression(uplink, all_reduce)
 

@@ -72,6 +72,9 @@ class BatchGradient:
         )
         self.borrowed = self._visitors(lambda stage: stage.reads)
         self.returned = self._visitors(lambda stage: stage.trains)
+        if is_compressed and self.borrowed:
+            name = plan.names[self.borrowed[0][0]]
+            messages.note(f"Stages share {name}, so it and its gradient cross between them uncompressed in each step.")
         types, owners = self._layout.local, self._layout.storage.devices
         self._loans = Storage([plan.local[i] for i, _ in self.borrowed], [d for _, d in self.borrowed], self._devices)
         sums = [x.update(dtype=tree.wide_dtype(x)) for x in (*types, *(types[i] for i, _ in self.returned))]
@@ -169,7 +172,7 @@ class BatchGradient:
         if axis.name == "data" and (summed := self._averaged - are_partial):
             messages.note(
                 f"The devices add up the gradient of {self.plan.names[min(summed)]} within the backward pass, so "
-                f"on_mesh compresses the sum of {len(summed)} such arrays, and not the term of each device."
+                "on_mesh compresses the sum, and not the term of each device."
             )
         self.computed_whole[axis.name] = partition.computed_whole()
         if names := self.computed_whole[axis.name] & kernels.NAMES:

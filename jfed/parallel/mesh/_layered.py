@@ -149,7 +149,11 @@ class _Uplink:
         self._are_running = [statistics.is_running(node) for node in nodes for _ in jax.tree.leaves(node)]
         pairs = enumerate(zip(self._types, jax.tree.leaves(specs), strict=True))
         pieces = {i: Piece(i, x, splitting(spec)) for i, (x, spec) in pairs if not self._are_running[i]}
-        self.mean = Averaging(compression, placing.mesh, structure, pieces)
+        try:
+            self.mean = Averaging(compression, placing.mesh, structure, pieces)
+        except ValueError as error:
+            error.add_note("The uplink of a Layered model gets Parts with a list of blocks; give masks as functions.")
+            raise
         self.mean.note_parts()
 
     def __call__(self, gradient: Parts, params: Parts, sending: Sending) -> tuple[Parts, Tree]:

@@ -145,7 +145,7 @@ def on_mesh(
         axes. A compressed one acts along "data" only.
       uplink: compresses the gradient that each device along "data" has for its own examples, as in `data_parallel`.
       activations: a compressor without state for what a stage sends to the next: each array of floats that has two or
-        more axes and depends on weights.
+        more axes and depends on weights. The pipelines along "data" draw alike, for their different examples.
       activation_gradients: likewise, for the gradients of these arrays on their way back. They are those of a
         microbatch's loss, and for a `Layered` model those of the batch's, which matters to a fixed threshold.
       fill: the value of a pipeline's unused buffers and messages; NaN shows that none is read.

@@ -25,6 +25,7 @@ from jfed._base._axis import shifted
 from jfed._distributed import _varying
 from jfed._host import _machine
 from jfed._jax import bodies
+from jfed._reverse import reads
 from jfed.core import Tree
 from jfed.parallel.layers.layered import Functions, Parts
 from jfed.parallel.pipeline._links import Link, Wire, links_of
@@ -54,7 +55,8 @@ def run(
       axis_name: the axis of stages.
       recompute: keep the input of each stage only, and compute the rest again for the gradient.
       fill: the value of unused buffers and messages; NaN shows whether any is read.
-      activations: a compressor without state, or its words, for each array of two or more axes that a stage sends on.
+      activations: a compressor without state, or its words, for each array that a stage sends on, if it has two or
+        more axes and depends on weights.
       activation_gradients: likewise, for the gradients of these arrays on their way back.
 
     Returns:
@@ -86,11 +88,16 @@ def run(
         h, phase, losses = _traced(functions, parts, read(batch, 0), p, recompute)
         device = _Device(functions, weights, phase, batch, scale, _filled(h, fill))
 
+        are_learned = _are_learned(functions, parts, read(batch, 0), h) if any(links) else None
+
         def delivered(link: Link | None, message: Tree, tick: _Tick, by: int) -> Tree:
             if link is None:
                 return shifted(message, axis_name, by)
             arrays, structure = jax.tree.flatten(message)
-            wire, own_key = Wire(link, arrays), None if key is None else jax.random.fold_in(key, tick.microbatch)
+            wire, own_key = (
+                Wire(link, arrays, are_learned),
+                None if key is None else jax.random.fold_in(key, tick.microbatch),
+            )
             came = shifted(wire.sent(arrays, own_key, tick.chunk * p + rank, round), axis_name, by)
             return jax.tree.unflatten(structure, wire.received(came))
 
@@ -271,6 +278,16 @@ def _traced(functions: Functions, parts: Parts, batch: Tree, devices: int, recom
         _refuse_permutes(functions.leave, parts.leave, sample, batch)
     losses = jax.eval_shape(lambda h: functions.leave(parts.leave, h, batch), sample)
     return sample, phases(stage, chunk, sample, recompute=recompute), losses
+
+
+def _are_learned(functions: Functions, parts: Parts, batch: Tree, h: Tree) -> list[bool]:
+    """For each array between the blocks, whether it may depend on weights, as a mask does not."""
+    first = reads.of_values(jax.make_jaxpr(lambda weights: functions.enter(weights, batch))(parts.enter))
+    by_block = reads.of_values(jax.make_jaxpr(lambda parts, h: functions.block(_chunk(parts, 0)[0], h))(parts, h))
+    weights, learned = [True] * len(jax.tree.leaves(parts)), list(map(bool, first))
+    for _ in first:  # a block may pass it on from one array to the next
+        learned = [own or bool(x & reads.as_set(weights + learned)) for own, x in zip(learned, by_block, strict=True)]
+    return learned
 
 
 def _chunk(parts: Parts, chunk: jax.Array | int) -> list:
