@@ -147,3 +147,13 @@ def test_what_a_strategy_cannot_do_is_refused_before_training(method, values, me
 
 def test_the_strategies_are_listed_with_their_values():
     assert "microbatches=8" in _listing.table("strategies") and "needs" not in _listing.table("strategies")
+
+
+@pytest.mark.slow
+def test_a_mesh_takes_the_words_of_compressors_and_reports_bytes_by_axis(tmp_path):
+    links = "uplink=quantize:4+error_feedback,activations=quantize:8,activation_gradients=quantize:8"
+    names = ["mesh:data=2,pipe=2", f"mesh:data=2,pipe=2,{links}"]
+    result = compared(names, tmp_path, rounds=1)
+    for axis in ("data", "pipe"):
+        exact, compressed = (result.final(name, metric=f"step_bytes_{axis}")[0] for name in names)
+        assert 0 < compressed < 0.8 * exact
