@@ -58,7 +58,8 @@ def main(config: Config) -> None:
         raise ValueError(f"compressed_stages(ways={sorted(odd)}): choose among {', '.join(WAYS)}.")
     if config.steps % config.every:
         raise ValueError(f"compressed_stages(steps={config.steps}): take a multiple of every={config.every}.")
-    mesh.use_cores(config.pipelines * config.stages)
+    if not jax.distributed.is_initialized():  # joined processes bring their own devices
+        mesh.use_cores(config.pipelines * config.stages)
     cells = {way: functools.partial(trained, way, config) for way in config.ways}
     whole, results = experiment.over_cells("compressed_stages", config, cells)
 
@@ -110,4 +111,4 @@ def trained(way: str, config: Config) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    experiment.cli(main, Config, smoke=SMOKE, participants="pipelines")
+    experiment.cli(main, Config, smoke=SMOKE, join=True, participants="pipelines")

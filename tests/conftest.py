@@ -168,13 +168,13 @@ def pytest_collection_modifyitems(config, items):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item, call):
+def pytest_runtest_makereport(item):
     """Skips a test that has missed a package which README's command cannot install on this Python."""
-    report, error = (yield), call.excinfo and call.excinfo.value
-    while error is not None and not isinstance(error, ModuleNotFoundError):
-        error = error.__cause__ or error.__context__
-    if report.failed and error is not None and error.name in WITHOUT_WHEELS:
-        report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1], f"needs {error.name}")
+    report = yield
+    text = report.longreprtext if report.failed else ""
+    for name in WITHOUT_WHEELS:
+        if f"No module named '{name}'" in text or f"{name} is not installed; run" in text:
+            report.outcome, report.longrepr = "skipped", (str(item.path), item.location[1], f"needs {name}")
     return report
 
 

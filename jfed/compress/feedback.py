@@ -210,12 +210,16 @@ def _left(whole: Tree, sent: Tree, before: Tree) -> Tree:
     return jax.tree.map(one, whole, sent, before)
 
 
+def _compressed(message: Tree) -> list:
+    return [node for node in nodes(message) if node.decoder.name != "over_tree"]
+
+
 def _may_compress(compressor: optax.GradientTransformationExtraArgs, state: Tree) -> bool:
     """Whether a compressor only passes the present arrays on, as PowerSGD does thin ones, or a mask all."""
     if _optimizer.nodes(state, optax.MaskedState):
         return True
     large = jax.ShapeDtypeStruct((_LARGE, _LARGE), jnp.float32)
-    return bool(nodes(jax.eval_shape(lambda x: compressor.update(x, compressor.init(x), x)[0], large)))
+    return bool(_compressed(jax.eval_shape(lambda x: compressor.update(x, compressor.init(x), x)[0], large)))
 
 
 def _check(
@@ -228,7 +232,7 @@ def _check(
         f"the noise is added inside {where}, where the clients' later messages cancel the noise of earlier ones",
         cure,
     )
-    found = [node for node in nodes(message) if node.decoder.name != "over_tree"]
+    found = _compressed(message)
     if not found and not _may_compress(compressor, state):
         raise ValueError(
             f"{where}(...): its compressor compresses nothing, since it returns plain arrays. Give it a compressor of "

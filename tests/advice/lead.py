@@ -6,7 +6,7 @@ _NO_THEOREM = "the method runs as its paper defines it, with the parts that the 
 
 REASONS = {
     "jfed/_distributed/_closures.py::warn_of_copies": [_SLOW],
-    "jfed/_host/_hub/download.py::folder": ["a file that the copy lacks is an error when the model needs it"],
+    "jfed/_host/_hub/download.py::_first_snapshot": ["a file that the copy lacks is an error when the model needs it"],
     "jfed/_jax/unread.py::warn": ["the program runs as JAX traced it, without jfed's rewriting"],
     "jfed/_jax/unread.py::reading": ["it is the warning above"],
     "jfed/_programs/_fixed.py::once": ["it repeats one of the other warnings for a result that was kept"],

@@ -18,6 +18,13 @@ FAULTS = [
         "tests/test_hub.py -k partly_filled",
     ),
     Fault(
+        "hub: a cache without a list of files moves to the newest commit",
+        "jfed/_host/_hub/download.py",
+        "local_files_only=True).resolved",
+        "local_files_only=True)",
+        "tests/test_hub.py -k keeps_its_commit",
+    ),
+    Fault(
         "hub: the first answer has no time limit",
         "jfed/_host/_hub/download.py",
         ", timeout=min(_PATIENCE, hub.constants.HF_HUB_ETAG_TIMEOUT)",

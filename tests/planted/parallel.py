@@ -473,6 +473,13 @@ FAULTS = [
         "tests/parallel/test_compressed_links.py -k all_links",
     ),
     Fault(
+        "links: a mask between layered stages is compressed",
+        "jfed/parallel/pipeline/executor.py",
+        "Wire(link, arrays, are_learned)",
+        "Wire(link, arrays)",
+        "tests/parallel/test_compressed_links.py -k a_mask",
+    ),
+    Fault(
         "links: a mean of integers overflows",
         "jfed/collectives/uplinks.py",
         "jnp.asarray(part, float) if is_whole else part",
