@@ -18,6 +18,7 @@ import functools
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -90,7 +91,7 @@ def trained(way: str, config: Config) -> dict[str, Any]:
         optax.adamw(optax.warmup_cosine_decay_schedule(0.0, config.learning_rate, config.steps // 20, config.steps)),
         mesh=mesh.make((config.pipelines, config.stages), ("data", "pipe")),
         microbatches=config.microbatches,
-        batch=tree.take(train.examples, np.arange(config.batch_size)),
+        batch=tree.take(train.examples, jnp.arange(config.batch_size)),
         recompute=False,
         all_reduce=collectives.ring_all_reduce,
         uplink=config.uplink if of_gradients else None,

@@ -5,12 +5,14 @@ import logging
 import re
 import warnings
 
+import numpy as np
 import optax
 import pytest
 from helpers.cluster_processes import HOUSE
 from helpers.small_comparisons import TEST, TRAIN, compared
 
 from jfed import algorithms, data, experiment, local, messages, privacy, report
+from jfed._programs import _probe
 from jfed.experiment import command
 
 TEXT = "<b>$5_a</b> is odd. Check it."
@@ -103,3 +105,15 @@ def test_labels_are_checked_also_in_a_grid_and_behind_the_probe_of_dp_sgd(tmp_pa
     signs, grid = TRAIN | {"y": TRAIN["y"] % 2 * 2 - 1}, {"learning_rate": [0.1, 0.2]}
     with pytest.raises(ValueError, match="-1 and 1"):
         compared(["fedavg"], tmp_path, model="mlp:2", train=signs, test=0.2, work=work, grid=grid)
+
+
+def test_a_doubt_that_is_raised_only_once_passes_the_probe_of_examples():
+    doubts = [messages.ResultInDoubt("once")]
+
+    def function(w, x):
+        if doubts:
+            raise doubts.pop()
+        return w * x
+
+    with pytest.raises(messages.ResultInDoubt, match="once"):
+        _probe.influence_each_other(function, 1.0, np.ones(4, "f"))

@@ -115,7 +115,8 @@ def of(function: Any) -> Marks:
     if are_own(function):
         return marks
     facts = marks.facts and {name: x for name, x in marks.facts.items() if name not in _OF_COMPUTATION}
-    return Marks(**{x.name: getattr(marks, x.name) for x in dataclasses.fields(Interface)} | {"facts": facts})
+    shared = Marks(**{field.name: getattr(marks, field.name) for field in dataclasses.fields(Interface)})
+    return dataclasses.replace(shared, facts=facts)
 
 
 def are_own(function: Any) -> bool:

@@ -123,7 +123,7 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
             f"Apply {where} to each of the networks that you build this model from."
         )
     inner = as_model(model)
-    facts = inner._facts() | {"methods": transform(methods.passed_on(inner))}
+    facts: dict[str, Any] = inner._facts() | {"methods": transform(methods.passed_on(inner))}
     if inner.head_path is not None:
         facts["with_features"] = like(_features_and_logits_of(inner))
     return Model(model.init, like(model.apply), **facts)

@@ -86,7 +86,7 @@ def with_units(model: Model, layers: Layers, sample: Tree) -> Model:
     def apply_fn(*args: Any, **named: Any) -> Tree:
         return model.apply(*args, **named)
 
-    facts = model._facts() | {"units": layers}
+    facts: dict[str, Any] = model._facts() | {"units": layers}
     if model.head_path is not None:
         facts["with_features"] = model.features_and_logits
     return Model(model.init, _marks.carry(model.apply, apply_fn, "independent"), **facts)

@@ -71,7 +71,7 @@ FAULTS = [
         "jfed/_programs/_probe.py",
         "    except messages.ResultInDoubt:  # which may be raised only once\n        raise",
         "    except KeyboardInterrupt:\n        raise",
-        "tests/test_messages.py -k behind_the_probe",
+        "tests/test_messages.py -k passes_the_probe",
     ),
     Fault(
         "identity: a probe compiles the frozen weights themselves",

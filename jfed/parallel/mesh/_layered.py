@@ -71,7 +71,7 @@ def algorithm(model: Layered, optimizer: Any, mesh: Mesh, options: Options) -> A
         if table is None:
             return _accumulated(gathering, recompute)
         onward, back = (link and link.compressor for link in options.links)
-        given = {"recompute": recompute, "fill": options.fill, "activations": onward, "activation_gradients": back}
+        given: Any = {"recompute": recompute, "fill": options.fill, "activations": onward, "activation_gradients": back}
         return pipeline.run(gathering, table, pipeline.accumulated(), axis_name="pipe", **given)
 
     as_asked = program_for(recompute=options.recompute is not False)
@@ -135,7 +135,7 @@ class _Uplink:
         self._workers = placing.mesh.shape["data"]
 
         def local(x: jax.ShapeDtypeStruct, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
-            axes = itertools.zip_longest(x.shape, _placement.axes_of(spec), fillvalue=())
+            axes: Any = itertools.zip_longest(x.shape, _placement.axes_of(spec), fillvalue=())
             shape = [length // math.prod(sizes.get(name, 1) for name in names) for length, names in axes]
             return jax.ShapeDtypeStruct(tuple(shape), tree.wide_dtype(x))
 
