@@ -209,7 +209,7 @@ def _sum(message: Tree, axis_name: Any, all_reduce: Callable, present: jax.Array
     """The sum of the decoded messages of all devices."""
     n = lax.axis_size(axis_name)
     if not message or _marks.behind_partial(all_reduce) not in _SERVERS:
-        return added(moved(all_gather_of(all_reduce, axis_name), message, axis_name), axis_name, present)
+        return added(moved(_all_gather(all_reduce, axis_name), message, axis_name), axis_name, present)
 
     def to_server(x: jax.Array) -> jax.Array:
         return jnp.stack([x, *(permute(x, axis_name, [(worker, 0)]) for worker in range(1, n))])
@@ -227,7 +227,7 @@ def _sum(message: Tree, axis_name: Any, all_reduce: Callable, present: jax.Array
     return added(moved(from_server, messages, axis_name), axis_name, present)
 
 
-def all_gather_of(all_reduce: Callable, axis_name: Axis) -> Callable[[jax.Array], jax.Array]:
+def _all_gather(all_reduce: Callable, axis_name: Axis) -> Callable[[jax.Array], jax.Array]:
     """The all-gather that uses the links of an all-reduce."""
     kind, options, n = _marks.behind_partial(all_reduce), getattr(all_reduce, "keywords", {}), lax.axis_size(axis_name)
     if kind in (ring.hierarchical_all_reduce, ring.torus_all_reduce):

@@ -52,6 +52,7 @@ class Model(Record):
       converted: the PyTorch module that it was converted from, whose weights have their outputs first.
       graph_parts: the parts of a graph neural network.
       members: the models among which the parameters of `one_of` choose.
+      _described: the `apply` that these facts are of, which the model sets itself.
 
     All fields after `apply` describe that function. jfed's factories set them, and a new `Model` of the same `apply`
     has them too.

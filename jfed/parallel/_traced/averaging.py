@@ -187,7 +187,7 @@ class Averaging:
         options = {name: given[name] for name in _own.keywords(all_reduce)}
         exchanges: lockstep.Exchanges = {
             "psum": lambda buffers: all_reduce(buffers, "data", **options),
-            "all_gather": lambda buffers: moved(uplinks.all_gather_of(all_reduce, "data"), buffers, "data"),
+            "all_gather": lambda buffers: moved(uplinks._all_gather(all_reduce, "data"), buffers, "data"),
         }
         return lockstep.run(list(map(program, range(self._devices))), exchanges, inputs_of, write, results)
 
