@@ -169,6 +169,7 @@ def on_mesh(
     Returns:
       An `Algorithm` whose round is one optimizer step, and whose state has the fields of a `MeshState`.
 
+    >>> import jax.numpy as jnp
     >>> from jfed import mesh, models
     >>> model, batch = models.mlp(4, 8, 2), {"x": jnp.ones((6, 4)), "y": jnp.arange(6) % 2}
     >>> devices = mesh.make((1, 1), ("data", "pipe"))
