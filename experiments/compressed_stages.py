@@ -8,7 +8,7 @@ Source: SWARM parallelism (Ryabinin et al. 2023, arXiv:2301.11913), whose stages
 the same examples. A ring all-reduce averages their gradients. Bytes are those of the packed messages, and hours are
 modelled from them. Differences: the paper's model is far larger, and its peers come and go.
 
-Command: python -m jfed compressed_stages  # four minutes on two CPU cores
+Command: python -m jfed compressed_stages  # five minutes on two CPU cores
 
 Expected: a perplexity of 10.36 when exact, and of 10.37 with both links compressed, for a quarter of the bytes.
 """
