@@ -154,7 +154,9 @@ def in_jax(module: torch.nn.Module, x: torch.Tensor, output: str | None) -> Resu
         return {path.replace("/", "."): x for path, x in tree.by_path(arrays, statistics.is_running).items()}
 
     for mode, key in (("eval", None), ("train", jax.random.key(0))):
-        gradients, y = jax.jit(models.with_cpu_kernels(jax.grad(loss, has_aux=True)))(params, x.numpy(), key)
+        gradients, y = jax.jit(models.with_cpu_kernels(statistics.updating(jax.grad(loss, has_aux=True))))(
+            params, x.numpy(), key
+        )
         found |= {f"{mode} outputs": np.asarray(y), f"{mode} gradients": joined(by_name(tree.trained(gradients)))}
     return found | {"statistics": joined(by_name(tree.untrained(jax.tree.map(np.subtract, params, gradients))))}
 

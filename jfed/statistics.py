@@ -1,15 +1,18 @@
 """Running statistics of a model, as in batch normalisation, which are averaged but not trained by descent.
 
 Batch normalisation keeps a running mean and variance for evaluation. They are part of `params`, so that clients send
-them and servers average them. A node `Running` separates them from weights. `measure` defines their gradient as
-`old - new`, and an optimizer from `with_running_statistics` subtracts it without scaling, so that the new statistics
-replace the old ones. If a loss runs a layer several times, JAX adds these gradients; `vjp` takes their mean instead,
-and leaves out what the loss itself adds there, as by a penalty on all parameters.
+them and servers average them. A node `Running` separates them from weights.
+
+A derivative of a model is its true derivative, also by its running statistics. Only in jfed's training, and in a step
+that `updating` declares, `measure` defines their gradient as `old - new`. An optimizer from `with_running_statistics`
+subtracts that without scaling, so that the new statistics replace the old ones. If a loss runs a layer several times,
+JAX adds these gradients; `vjp` takes their mean instead, and leaves out what the loss itself adds there, as by a
+penalty on all parameters.
 """
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -19,12 +22,12 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _reverse
 from jfed._base import _axis, _tracing
-from jfed._base._running import Running, is_running
-from jfed._jax import bodies, dataflow
+from jfed._base._running import Running, beside_statistics, in_step, is_running
+from jfed._jax import bodies, compatibility, dataflow
 from jfed._programs import _pruning
 from jfed.core import Tree
 
-__all__ = ["Auxiliary", "Running", "is_running", "measure", "scale", "vjp", "with_running_statistics"]
+__all__ = ["Auxiliary", "Running", "is_running", "measure", "scale", "updating", "vjp", "with_running_statistics"]
 
 _CHANGE = "jfed_change_of_statistics"
 
@@ -39,15 +42,34 @@ class Auxiliary(NamedTuple):
     value: Tree
 
 
-@_reverse.exact_after_training
-def measure(output: Tree, old: Tree, new: Tree) -> Tree:
-    """Returns `output`, and defines `old - new` as the gradient at `old`.
+def updating[Step: Callable[..., Any]](step: Step) -> Step:
+    """Declares a training step of your own, within which the gradient at running statistics is their update.
 
-    A model calls it in training, so that the gradient of any loss updates its running statistics. It has no
-    forward-mode derivative. The methods of jfed average the gradients of several calls; in a training loop of your own,
-    `vjp` does that. In `jax.shard_map` with `check_vma=True`, statistics that several devices share get the mean of
-    their gradients. Around a map without such types they get the sum, so differentiate inside it. A
-    derivative through training sees only `output`.
+    jfed's methods need no such declaration. A derivative through the step is its finite difference, as that of a round.
+
+    >>> optimizer = with_running_statistics(optax.sgd(0.1))
+    >>> @updating
+    ... def step(params):
+    ...     gradient = jax.grad(lambda params: measure(1.0, params["mean"].value, 2.0))(params)
+    ...     return optax.apply_updates(params, optimizer.update(gradient, optimizer.init(params))[0])
+    >>> print(step({"mean": Running(jnp.array(5.0))})["mean"].value)
+    2.0
+    """
+
+    @functools.wraps(step)
+    def step_fn(*args: Any, **kwargs: Any) -> Any:
+        with _tracing.changed(is_in_step=True, axes_of_step=jax.sharding.get_abstract_mesh().manual_axes):
+            return step(*args, **kwargs)
+
+    return cast(Step, _reverse.calling(step_fn))
+
+
+def measure(output: Tree, old: Tree, new: Tree) -> Tree:
+    """Returns `output`, and within `updating` defines `old - new` as the gradient at `old`.
+
+    A model calls it in training, so that the gradient of any loss updates its running statistics. The methods of jfed
+    average the gradients of several calls; in a training loop of your own, `vjp` does that. Statistics that the devices
+    of a `jax.shard_map` share get the mean of their gradients.
 
     Args:
       output: the model's predictions.
@@ -57,9 +79,18 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     Returns:
       `output`, unchanged.
 
-    >>> print(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0)))(5.0))
+    >>> print(updating(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0))))(5.0))
     3.0
     """
+    if not _tracing.now().is_in_step:
+        return output
+    axes = jax.sharding.get_abstract_mesh().manual_axes
+    if _tracing.now().axes_of_step not in (None, axes) and not compatibility.checks_types():
+        raise ValueError(
+            f"statistics.updating: the step has a map over {axes} with check_vma=False, around which a gradient would "
+            "add up the devices' updates of running statistics. Put @statistics.updating inside the map, or take the "
+            "gradient by statistics.vjp."
+        )
     with _reverse.for_optimizers():
         return _measure(output, old, new)
 
@@ -98,8 +129,9 @@ def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree,
 _measure.defvjp(_measure_forward, _measure_backward)
 
 
+@in_step()
 def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
-    """`jax.vjp`, whose gradient at running statistics is the mean over the forward passes that measure them.
+    """`jax.vjp` for a step, whose gradient at running statistics is their mean update over the forward passes.
 
     The sum of several changes would overshoot the batch statistics, and could make a variance negative. A pass counts
     for the layers that it uses, if the function's result depends on them. Only `measure` contributes to this gradient:
@@ -122,6 +154,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     if not any(map(is_running, jax.tree.leaves(primals, is_leaf=is_running))):
         return result, summed, *aux
 
+    @in_step()
     def pull(cotangent: Tree) -> tuple:
         gradients = summed(cotangent)
         totals = _statistics(gradients)
@@ -132,7 +165,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
         # With one pass and no penalty, the program stays that of `jax.vjp`.
-        if bodies.primitives(counting.jaxpr) & {"add", "add_any", "reduce_sum", "scatter-add"}:
+        if bodies.primitives(counting.jaxpr) & {"add", "add_any", "psum", "reduce_sum", "scatter-add"}:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
         return _with_statistics(gradients, totals)
@@ -187,28 +220,17 @@ def with_running_statistics(optimizer: optax.GradientTransformation) -> optax.Gr
     """Extends an optimizer to models with running statistics, from which it subtracts their gradient unscaled.
 
     `optimizer` gets zeros at `Running` nodes, so that they do not affect its norms, momenta and scales. Without such
-    nodes nothing changes.
-
-    >>> params = {"w": jnp.array(1.0), "mean": Running(jnp.array(5.0))}
-    >>> optimizer = with_running_statistics(optax.sgd(0.5))
-    >>> print(jax.tree.map(float, optimizer.update(params, optimizer.init(params), params)[0]))
-    {'mean': Running(value=-5.0), 'w': -0.5}
+    nodes nothing changes. With them, it must be called in the step that takes the gradient; `updating` has an example.
     """
-    optimizer = optax.with_extra_args_support(optimizer)
+    extended = beside_statistics(optimizer)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
-        if not any(map(is_running, jax.tree.leaves(updates, is_leaf=is_running))):
-            return optimizer.update(updates, state, params, **extra_args)
-        weights = jax.tree.map(
-            lambda node: jax.tree.map(jnp.zeros_like, node) if is_running(node) else node, updates, is_leaf=is_running
-        )
-        moved, state = optimizer.update(weights, state, params, **extra_args)
-        steps = jax.tree.map(
-            lambda old, new: jax.tree.map(jnp.negative, old) if is_running(old) else new,
-            updates,
-            moved,
-            is_leaf=is_running,
-        )
-        return steps, state
+        if _statistics(updates) and not _tracing.now().is_in_step:
+            raise ValueError(
+                "with_running_statistics: outside of a declared step, a gradient is the derivative of the loss, and "
+                "does not update running statistics. Decorate the function that takes the gradient and calls the "
+                "optimizer with @jfed.statistics.updating."
+            )
+        return extended.update(updates, state, params, **extra_args)
 
-    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)
+    return optax.GradientTransformationExtraArgs(extended.init, update_fn)

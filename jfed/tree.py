@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed._base._running import in_step
 from jfed._host import _xla_cpu
 from jfed._programs import _inventory
 from jfed.core import Tree
@@ -196,6 +197,7 @@ def sum_and_gradient(total: Callable) -> Callable:
     120000.0
     """
 
+    @in_step()
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
         floats = _inventory.floats(jax.make_jaxpr(functools.partial(total))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does

@@ -184,15 +184,9 @@ def test_only_messages_and_errors_read_the_frames_of_callers():
     reads_frames = re.compile(r"_getframe|_current_frames|f_locals|inspect\.(stack|currentframe)")
     found = {path.relative_to(HOUSE).as_posix() for path in FILES if reads_frames.search(path.read_text())}
     assert found == {
-        *(
-            "messages.py",
-            "_host/_status_line.py",
-            "_training/_callers.py",
-            "_training/_calls.py",
-            "run/_quiet.py",
-        ),
-        *("run/debugging.py", "models/_from_torch/recording.py"),
-        "_user_code/_purity/_snapshot.py",
+        *("messages.py", "models/_from_torch/recording.py"),  # to name the user's line
+        *("_host/_status_line.py", "run/_quiet.py", "run/debugging.py"),  # for a debugger
+        *("_training/_callers.py", "_user_code/_purity/_snapshot.py"),  # only to raise errors
     }
 
 

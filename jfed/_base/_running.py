@@ -1,7 +1,14 @@
-"""The node of running statistics, which `jfed.statistics` offers and `jfed._reverse` must know too."""
+"""The node of running statistics, which `jfed.statistics` offers, and the optimizers of jfed's own training."""
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import jax
+import jax.numpy as jnp
+import optax
+
+from jfed._base import _tracing
 from jfed.core import Tree
 
 
@@ -21,3 +28,33 @@ Running.__module__ = "jfed.statistics"  # the name that stored states and descri
 def is_running(node: Any) -> bool:
     """Whether a node of `params` holds running statistics; for `jax.tree.map(..., is_leaf=is_running)`."""
     return isinstance(node, Running)
+
+
+@contextlib.contextmanager
+def in_step() -> Iterator[None]:
+    """Within this block or decorator, the gradient at running statistics is their update."""
+    with _tracing.changed(is_in_step=True, axes_of_step=None):
+        yield
+
+
+def beside_statistics(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+    """`statistics.with_running_statistics` for updates that come from `statistics.vjp` or from trained models."""
+    optimizer = optax.with_extra_args_support(optimizer)
+
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
+        if not any(map(is_running, jax.tree.leaves(updates, is_leaf=is_running))):
+            return optimizer.update(updates, state, params, **extra_args)
+        weights = jax.tree.map(
+            lambda node: jax.tree.map(jnp.zeros_like, node) if is_running(node) else node, updates, is_leaf=is_running
+        )
+        with in_step():  # `optimizer` may be one of `with_running_statistics`
+            moved, state = optimizer.update(weights, state, params, **extra_args)
+        steps = jax.tree.map(
+            lambda old, new: jax.tree.map(jnp.negative, old) if is_running(old) else new,
+            updates,
+            moved,
+            is_leaf=is_running,
+        )
+        return steps, state
+
+    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)

@@ -22,6 +22,8 @@ class Tracing(NamedTuple):
 
     # How a model computes.
     is_in_model: bool = False
+    is_in_step: bool = False  # of an optimizer; the gradient at running statistics is then their update
+    axes_of_step: tuple | None = None  # the manual axes around a user's step, in which JAX alone adds those updates
     products_in: str | None = None  # the dtype to which mixed precision will round products
     keeps_activations: bool | None = None  # whether a step has room for all of them; None if nobody has counted
     splits_vocabulary: bool = False  # over devices, each of which then computes its logits at once

@@ -106,11 +106,6 @@ def is_differentiated() -> bool:
     return any(isinstance(trace, ad.JVPTrace | ad.LinearizeTrace) for trace in traces_around())
 
 
-def trace_of(x: jax.core.Tracer) -> Any:
-    """The object that records the operations on a traced array."""
-    return x._trace
-
-
 def unbatched(x: Any) -> Any:
     """The array whose rows a `vmap` maps, or else `x` itself."""
     from jax._src.interpreters.batching import BatchTracer
@@ -125,32 +120,6 @@ def has_tangent(x: Any) -> bool:
     from jax._src.interpreters import ad
 
     return isinstance(unbatched(x), ad.JVPTracer | ad.LinearizeTracer)
-
-
-def intercept(trace: Any, rule: Callable[[Any, Any, Sequence, dict], Any]) -> None:
-    """Lets `rule(trace, primitive, operands, parameters)` compute the operations that one trace records from now on.
-
-    The rule runs within that trace, and returns None for an operation that is recorded as usual. Only a trace that
-    takes a derivative or makes a program is changed, and by one rule at most.
-    """
-    from jax._src.interpreters import ad
-    from jax._src.interpreters.partial_eval import DynamicJaxprTrace
-
-    kind: Any = type(trace)
-    if kind in (ad.JVPTrace, ad.LinearizeTrace, DynamicJaxprTrace):
-        trace.__class__ = _intercepting(kind, rule)
-
-
-@functools.cache
-def _intercepting(kind: Any, rule: Callable) -> type:
-    from jax._src import core
-
-    def process_primitive(trace: Any, primitive: Any, operands: Sequence, parameters: dict) -> Any:
-        with core.set_current_trace(trace):
-            results = rule(trace, primitive, operands, parameters)
-        return kind.process_primitive(trace, primitive, operands, parameters) if results is None else results
-
-    return type(kind.__name__, (kind,), {"__slots__": (), "process_primitive": process_primitive})
 
 
 def check_by_program(primitive: Any, program_of: Callable[..., Any]) -> None:

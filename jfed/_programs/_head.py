@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jfed import _reverse, tree
+from jfed import tree
 from jfed._base import _marks
 from jfed._jax import bodies, operations, passes, programs
 from jfed.core import Tree
@@ -93,7 +93,6 @@ def head_of(model: Any, x: Tree, *, params: Tree = None) -> Callable[[str], bool
     return head.__contains__
 
 
-@_reverse.exact_after_training
 def with_features(forward: Callable, is_head: Callable[[str], bool], params: Tree, x: Tree) -> tuple[Any, Tree]:
     """Computes `forward(params, x)`, and before it the activations that the kernel of its head multiplies.
 

@@ -9,7 +9,8 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     tape      those carries
     mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
               `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
-    trained   applies that to a model's loss after training
+    closures  refuses a `stop_gradient` that `jax.jvp` hides from that
+    modes     a forward mode for a function with a backward pass of its own
     zeros     keeps the NaN of a dropped client, or of a branch that is not taken, out of a backward pass
     extremes  `pmax` and `pmin` with a derivative
     opening   finds the loops of a program
@@ -18,20 +19,20 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
 So a public function whose roots may meet 0, or whose loops have a traced length, needs only `calling`.
 
 The backward pass trains each client once more, from at most 16 copies of its training state, so it repeats what a loss
-prints by `jax.debug.print`. A model with running statistics has its true derivative only within `run.evaluate`, in a
-function that has called a federated or gossip round, and at the arrays that `method.params` or `local.train` returned.
+prints by `jax.debug.print`.
 """
 
 from jfed._reverse.call import call, calling
-from jfed._reverse.mending import constant_for_optimizers, for_optimizers
-from jfed._reverse.trained import as_trained, exact_after_training, note_round
+from jfed._reverse.closures import check_tangents
+from jfed._reverse.mending import constant_for_optimizers, for_optimizers, read_statistics
+from jfed._reverse.modes import in_both_modes
 
 __all__ = [
-    "as_trained",
     "call",
     "calling",
+    "check_tangents",
     "constant_for_optimizers",
-    "exact_after_training",
     "for_optimizers",
-    "note_round",
+    "in_both_modes",
+    "read_statistics",
 ]

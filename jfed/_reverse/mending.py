@@ -15,6 +15,7 @@ from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
+from jfed._base import _tracing
 from jfed._jax import axes, bodies, compatibility, operations, passes
 from jfed._reverse import extremes
 
@@ -31,6 +32,11 @@ def constant_for_optimizers(arrays: Any) -> Any:
     """A `stop_gradient` that a derivative through training passes."""
     with for_optimizers():
         return lax.stop_gradient(arrays)
+
+
+def read_statistics(arrays: Any) -> Any:
+    """Running statistics as a model reads them: a gradient for an optimizer stops there, and a derivative does not."""
+    return constant_for_optimizers(arrays) if _tracing.now().is_in_step else arrays
 
 
 def mended(program: ClosedJaxpr) -> ClosedJaxpr:
@@ -62,20 +68,6 @@ def mended(program: ClosedJaxpr) -> ClosedJaxpr:
         return eqn if is_same else bodies.with_bodies(eqn, new)
 
     return within(program, has_served=False)
-
-
-def stops_derivative(program: ClosedJaxpr, has_served: bool = False) -> bool:
-    """Whether a program has a `stop_gradient` or `custom_vjp` that `mended` passes, outside the calls which do that."""
-    for eqn in program.jaxpr.eqns:
-        holder = bodies.of(eqn)
-        if eqn.primitive.name == "stop_gradient" or isinstance(holder, bodies.CustomVjp):
-            if has_served or compatibility.was_differentiated(eqn):
-                return True
-        elif isinstance(holder, ENTERED) and eqn.primitive.name != bodies.REVERSIBLE:
-            serves = has_served or compatibility.was_differentiated(eqn)
-            if any(stops_derivative(body, serves) for body in holder.bodies):
-                return True
-    return False
 
 
 def _plain_root(x: jax.Array, **parameters: Any) -> jax.Array:

@@ -1,7 +1,6 @@
 """Lets the methods that a function of `declare.method` returns know the call that has made them."""
 
 import sys
-import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -23,8 +22,7 @@ def noting_calls(function: Callable) -> Callable:
 
 def calls_in(error: BaseException) -> tuple[Call, ...]:
     """The calls of declared methods that an error has ended, the outermost first."""
-    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    return tuple(frame.f_locals["call"] for frame in frames if frame.f_code is _noted.__code__)
+    return getattr(error, "_ended_calls", ())
 
 
 class _Redeclared:
@@ -42,7 +40,11 @@ class _Redeclared:
 
 
 def _noted(call: Call, function: Callable) -> Any:
-    made = function(*call.args, **call.kwargs)
+    try:
+        made = function(*call.args, **call.kwargs)
+    except Exception as error:
+        vars(error)["_ended_calls"] = (call, *calls_in(error))
+        raise
     if not isinstance(made, Algorithm):
         return made
     if (nodes := of(made).nodes) is not None and nodes.made is not None:

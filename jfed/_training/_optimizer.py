@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import ScheduleFreeState
 
-from jfed import _reverse, messages, tree
+from jfed import messages, tree
 from jfed._base import _axis, _validate
 from jfed._training import _callers, _draws, _effects, _keys
 from jfed.core import Tree
@@ -251,4 +251,4 @@ def evaluated(params: Tree, state: Tree) -> Tree:
 
         moved = jax.tree.map(one, held.z, params, is_leaf=lambda node: isinstance(node, optax.MaskedNode))
         params = tree.with_running(moved, params)
-    return _reverse.as_trained(params)
+    return params

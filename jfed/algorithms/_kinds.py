@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import statistics, tree
-from jfed._base import _validate
+from jfed import tree
+from jfed._base import _running, _validate
 from jfed._programs import _nan
 from jfed._training import _keys
 from jfed.availability.stragglers import only
@@ -81,7 +81,7 @@ def train(loss: Callable, optimizer, params: Tree, key, x, target, epochs: int, 
             f"Kind(apply): it returns scores of shape {target.shape}, but distillation needs a last axis of classes. "
             "Make it return scores of shape [batch, classes]."
         )
-    optimizer = statistics.with_running_statistics(optimizer)
+    optimizer = _running.beside_statistics(optimizer)
     steps = x.shape[0] // batch
 
     def step(key, carry, rows):

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import statistics, tree
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._programs import _nan
 from jfed._training import _declaration, _optimizer
 from jfed._training._declaration import wrapped
@@ -79,7 +79,7 @@ NO_MESSAGE = {"message": lambda params: (), "uplink": None, "aggregator": None, 
 def server_of(where: str, server: Any) -> optax.GradientTransformationExtraArgs:
     """The caller's server optimizer, by default `optax.sgd(1.0)`, for methods that hand it updates by themselves."""
     server = _optimizer.transform_of(where, "server", optax.sgd(1.0) if server is None else server)
-    return _optimizer.widened(statistics.with_running_statistics(server))
+    return _optimizer.widened(_running.beside_statistics(server))
 
 
 SENDS_MORE = "clients send more than an update", "use another method, such as fedavg"
@@ -125,7 +125,7 @@ def remade(where: str, work: ClientWork, *, gradient: Callable | None = None, op
     return work.remake(
         lambda g, o: (
             functools.partial(gradient, g) if gradient else g,
-            statistics.with_running_statistics(optimizer(o)),
+            _running.beside_statistics(optimizer(o)),
         )
     )
 
@@ -134,7 +134,7 @@ def optimizer_of(where: str, work: ClientWork) -> optax.GradientTransformationEx
     """The client optimizer."""
     found = []
     remade(where, work, optimizer=lambda optimizer: found.append(optimizer) or optimizer)
-    return statistics.with_running_statistics(found[0])
+    return _running.beside_statistics(found[0])
 
 
 def whole_of(where: str, work: ClientWork) -> Callable:

@@ -16,8 +16,8 @@ from collections.abc import Callable
 import jax
 import optax
 
-from jfed import declare, statistics
-from jfed._base import _marks, _validate
+from jfed import declare
+from jfed._base import _marks, _running, _validate
 from jfed._cpu import _cores
 from jfed._training import _declaration, _optimizer, _traffic
 from jfed.aggregate._rows import traits
@@ -132,7 +132,7 @@ def federated(
     side = ClientSide(work, uplink, num_clients, memory, nbytes=nbytes, has_default_map=has_default_map, nodes=nodes)
     side = side if message is None else dataclasses.replace(side, message=message)
     side = side if decode is None else dataclasses.replace(side, decode=decode)
-    server = _optimizer.widened(statistics.with_running_statistics(server)) if message is None else server
+    server = _optimizer.widened(_running.beside_statistics(server)) if message is None else server
     parts = Parts(side, combination, server, client_map, broadcast)
     # Compiled also where a loop of one's own calls it; inside another program it is inlined.
     method = Algorithm(

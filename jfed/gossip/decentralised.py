@@ -15,8 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from jfed import _reverse, declare, statistics, tree
-from jfed._base import _validate
+from jfed import _reverse, declare, tree
+from jfed._base import _running, _validate
 from jfed._cpu import _cores
 from jfed._distributed import _explicit
 from jfed._programs import _nan
@@ -242,7 +242,7 @@ def _descent(
 def optimizer_of(where: str, optimizer: Any) -> optax.GradientTransformationExtraArgs:
     """The optimizer of a peer, by default `optax.sgd(1.0)`; running statistics are not descended."""
     optimizer = optax.sgd(1.0) if optimizer is None else optimizer
-    return statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
+    return _running.beside_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
 
 
 def of_each_peer(params: Tree, optimizer: optax.GradientTransformation, n: int) -> tuple[Tree, Tree]:

@@ -42,7 +42,6 @@ class _Layout(NamedTuple):
     places: jax.Array  # [B], of each example among the block's nodes or graphs
 
 
-@_reverse.exact_after_training
 def on_block(
     function: Callable[[Block, jax.Array, Tree, Tree], Tree],
     x: InGraph,
@@ -56,7 +55,7 @@ def on_block(
     Args:
       function: `(block, places [B], params, rest) -> tree`, whose shapes must not depend on the block's size.
       x: the inputs of the batch.
-      params: what the result can be differentiated by, in reverse mode.
+      params: what the result can be differentiated by.
       rest: other traced arguments, such as a key.
       by_parts: whether the function returns rows [B, ...] that it may compute for one part at a time.
 
@@ -77,8 +76,8 @@ def on_block(
     each = x.store.on_host
     if by_parts and x.store.of_nodes and sizes[-2].nodes >= each.nodes.max() and sizes[-2].edges >= each.edges.max():
         branches[-1] = functools.partial(_part_by_part, branches[-2])
-    with _reverse.for_optimizers():
-        return _switch(tuple(branches), _largest_of_lanes(too_small), params, (layout, rest))
+    branch = _largest_of_lanes(too_small)
+    return _reverse.in_both_modes(lambda: _switch(tuple(branches), branch, params, (layout, rest)))
 
 
 def whole(store: Store) -> Block:

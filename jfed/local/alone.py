@@ -53,7 +53,7 @@ def train(
         )
     params, examples = jax.tree.map(lambda x: jnp.asarray(x, jnp.result_type(x)), (params, examples))
     change = pseudo_gradient(work, Shared(params, examples, key, jnp.asarray(round, jnp.int32)), size)
-    return _reverse.as_trained(jax.tree.map(jnp.subtract, params, change))
+    return jax.tree.map(jnp.subtract, params, change)
 
 
 @_varying.named_on_any_types

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from jfed import tree
+from jfed import _reverse, tree
 from jfed._base import _marks, _validate
+from jfed._base._running import in_step
 from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _stepping, _whole_batches
@@ -108,6 +109,7 @@ def of_loss(loss: Loss) -> Gradient:
 
             if _stepping.is_on() and _validate.is_concrete((params, examples)):
                 total(params)  # which shows the user real values; a gradient has tracers
+            _reverse.check_tangents(loss, total, params)
             (value, count, terms), gradient = tree.sum_and_gradient(total)(params)
             return Sums(gradient, value, count), terms
 
@@ -175,6 +177,7 @@ def _counts_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) ->
     They do if examples influence each other in the loss, or if it measures running statistics of a batch.
     """
 
+    @in_step()
     def measured(params: Tree, examples: Tree, key: jax.Array) -> list[jax.Array]:
         """The gradients of running statistics, again for every row: each must be independent of all."""
         gradient = jax.grad(lambda params: jnp.sum(jax.tree.leaves(loss(params, examples, key))[0]))(params)

@@ -14,8 +14,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import shuffle, statistics, tree
-from jfed._base import _marks, _origins, _validate
+from jfed import shuffle, tree
+from jfed._base import _marks, _origins, _running, _validate
 from jfed._host._xla_cpu import after
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _linked, _optimizer, _whole_batches
@@ -165,7 +165,7 @@ def sgd(
 
 
 def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: Batching, epochs: int) -> ClientWork:
-    optimizer = statistics.with_running_statistics(optimizer)
+    optimizer = _running.beside_statistics(optimizer)
 
     def start_fn(shared: Shared, client: Cohort) -> Carry:
         # Drawn once a client: drawing in every step would cost a small model more than its training.
@@ -184,7 +184,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: B
             return _batch(shared, client, client.start + place, real, t, ahead)
 
         with _whole_batches.of(lambda: batching.size) if batching.drop_last else contextlib.nullcontext():
-            sums = sums_of(shared._replace(epoch=epoch), client, carry.params, batch)
+            sums = _running.in_step()(sums_of)(shared._replace(epoch=epoch), client, carry.params, batch)
         carry = carry._replace(loss=_terms.with_batch(carry.loss, sums), examples=carry.examples + sums.examples)
         return _descend(optimizer, shared, client, carry, sums, epoch, t, last=t + 1 >= client.steps)
 
@@ -241,7 +241,7 @@ def full_batch(
 
 
 def _full_batch(sums_of: Gradient, optimizer: optax.GradientTransformation, epochs: int, chunk_size: int) -> ClientWork:
-    optimizer = statistics.with_running_statistics(optimizer)
+    optimizer = _running.beside_statistics(optimizer)
 
     def step_fn(shared: Shared, client: Cohort, carry: Carry, t: jax.Array) -> Carry:
         chunks = num_batches(client.size, chunk_size)
@@ -321,7 +321,7 @@ def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
         row = client.start + shuffle.position(carry.order, place, client.size, epoch=t // batches)
         batch = _batch(shared, client, row, real, t)
         with _whole_batches.of_first_batches(batch_size):
-            return _added(carry, sums_of(shared, client, carry.params, lambda ahead: batch))
+            return _added(carry, _running.in_step()(sums_of)(shared, client, carry.params, lambda ahead: batch))
 
     return ClientWork(
         steps=lambda size: jnp.ones_like(jnp.asarray(size)),
@@ -344,7 +344,7 @@ def _add_chunk(sums_of: Gradient, chunk_size: int, shared: Shared, client: Cohor
         row, real = client_rows(client, (t + ahead) % num_batches(client.size, chunk_size), chunk_size)
         return _batch(shared, client, row, real, t, ahead)
 
-    return _added(carry, sums_of(shared, client, carry.params, chunk))
+    return _added(carry, _running.in_step()(sums_of)(shared, client, carry.params, chunk))
 
 
 def _added(carry: Carry, sums: Sums) -> Carry:

@@ -75,7 +75,7 @@ def from_equinox(make: Callable[[jax.Array], Any]) -> Model:
     def apply_and_measure_fn(
         params: Tree, x: Tree, key: jax.Array | None = None, real: jax.Array | None = None
     ) -> Tree:
-        return _reverse.exact_after_training(of_jax.recognising)(adapter.apply, params, x, key, real)
+        return of_jax.recognising(adapter.apply, params, x, key, real)
 
     return Model(without_compiling(init_fn), apply_and_measure_fn if adapter.has_state else apply_fn)
 
@@ -114,7 +114,7 @@ class _Adapter:
 
         def of_example(x: Tree, key: jax.Array | None, weight: jax.Array | None) -> tuple[Tree, Tree]:
             def forward() -> tuple[Tree, Tree]:
-                values, keys = _buffers.rounded_like(_reverse.constant_for_optimizers(old), self._state).tree_flatten()
+                values, keys = _buffers.rounded_like(_reverse.read_statistics(old), self._state).tree_flatten()
                 out, state = _call(module, (_state_type(self._eqx).tree_unflatten(keys, values),), x, key)
                 return out, jax.tree.unflatten(jax.tree.structure(old), jax.tree.leaves(state))
 

@@ -104,7 +104,7 @@ def from_nnx(
             else:
                 value = functools.reduce(lambda tree, name: tree[str(name)], path, params)
             if is_running(value):
-                value = _reverse.constant_for_optimizers(value.value)
+                value = _reverse.read_statistics(value.value)
                 value = _buffers.rounded_like(value, _fixed_arrays.value_of(leaf))
             _insert(state, path, value)
         module = nnx.merge(graphdef, state, copy=True)
@@ -231,7 +231,7 @@ def from_linen(
             _flax_losses.announce(sources)
         variables = {"params": params}
         if has_statistics:
-            old = _reverse.constant_for_optimizers(params["batch_stats"].value)
+            old = _reverse.read_statistics(params["batch_stats"].value)
             old = _buffers.rounded_like(old, collections["batch_stats"])
             variables = {"params": params["params"], "batch_stats": old}
         called = evaluated if key is None else trained
@@ -315,7 +315,6 @@ def _adapted(init: Callable, run: Callable, shapes: Tree, has_statistics: bool) 
     return Model(init, apply_and_measure_fn if has_statistics else apply_fn, methods=call_fn), run
 
 
-@_reverse.exact_after_training
 def _measured(
     run: Callable, head: str | None, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None = None
 ) -> tuple[jax.Array | None, Tree]:

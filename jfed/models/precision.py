@@ -8,7 +8,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jfed import _reverse
 from jfed._base import _marks, _origins, _validate
 from jfed.core import Tree
 from jfed.models import _vocabulary
@@ -105,7 +104,7 @@ def _transformed(where: str, model: Any, transform: Callable[[Callable], Callabl
     """Transforms the functions of a model; they keep their signatures, and what they declare."""
 
     def like(function: Callable) -> Callable:
-        changed = _reverse.exact_after_training(functools.wraps(function)(transform(function)))
+        changed = functools.wraps(function)(transform(function))
         return _marks.carry(function, changed, "independent")
 
     if hasattr(model, "functions") and hasattr(model, "specs"):  # a `parallel.Layered`

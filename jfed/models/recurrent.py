@@ -55,21 +55,17 @@ def _gru(gates: jax.Array, u_n: jax.Array, hw_n: jax.Array, h: jax.Array) -> jax
     return (1.0 - z) * jnp.tanh(u_n + r * hw_n) + z * h
 
 
-@_reverse.exact_after_training
 def recur(cell: Callable, u: jax.Array, w: jax.Array, state: tuple[jax.Array, ...]) -> jax.Array:
     """Runs a recurrent cell over all steps of a sequence.
 
     `u` is [T, B, G], time first, `w` is [H, G], and the initial `state` has leaves [B, H]. `cell` is
     `(u_t [B, G], h @ w [B, G], state) -> state`, with `state[0]` the output h. Returns h after every step, [T, B, H].
 
-    It is differentiable in reverse mode, any number of times; forward mode (`jvp`) raises a TypeError.
-
     >>> u, w, zeros = jnp.ones((7, 2, 12)), jnp.ones((3, 12)), jnp.zeros((2, 3))
     >>> recur(lstm_cell, u, w, (zeros, zeros)).shape
     (7, 2, 3)
     """
-    with _reverse.for_optimizers():
-        return _recur(cell, u, w, state)
+    return _reverse.in_both_modes(lambda: _recur(cell, u, w, state))
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))

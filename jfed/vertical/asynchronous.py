@@ -12,8 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import compress, statistics, tree
-from jfed._base import _validate
+from jfed import compress, tree
+from jfed._base import _running, _validate
 from jfed._distributed import _varying
 from jfed._training import _keys, _optimizer
 from jfed._training._clock import next_to_finish
@@ -61,7 +61,7 @@ def vafl(
     for name, value in seconds.items():
         if not callable(value):
             _validate.positive("vafl", f"seconds[{name!r}]", value, "it is the time that this party takes for a batch")
-    optimizer = statistics.with_running_statistics(_optimizer.transform_of("vafl", "optimizer", optimizer))
+    optimizer = _running.beside_statistics(_optimizer.transform_of("vafl", "optimizer", optimizer))
 
     senders = [name for name in seconds if name != net.holder]
 

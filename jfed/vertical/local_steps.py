@@ -9,8 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import statistics
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._distributed import _varying
 from jfed._training import _optimizer
 from jfed.core import Algorithm, Tree
@@ -41,7 +40,7 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
       An `Algorithm` whose state is a `FedBCDState`.
     """
     _validate.at_least_one("fedbcd", "steps", steps, "5 is usual")
-    optimizer = statistics.with_running_statistics(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
+    optimizer = _running.beside_statistics(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
 
     @_varying.on_any_types
     def round_fn(state: FedBCDState, batch: Tree, key: jax.Array) -> tuple[FedBCDState, dict]:

@@ -11,6 +11,7 @@ import pytest
 from jax.flatten_util import ravel_pytree
 
 from jfed import algorithms, compress, gossip, local, models, statistics
+from jfed._base._running import in_step
 from jfed.clients import vectorised
 from jfed.core import Population, make_cohort
 from jfed.tree import sum_and_gradient
@@ -226,7 +227,7 @@ def test_two_views_in_one_batch_are_measured_with_their_mask():
 
 def test_without_a_penalty_the_program_is_that_of_jax():
     def gradient(vjp):
-        return lambda params: vjp(measured, params)[1](1.0)
+        return in_step()(lambda params: vjp(measured, params)[1](1.0))
 
     params = START | {"w": jnp.ones(2)}
     ours, plain = (jax.jit(gradient(vjp)).lower(params).as_text() for vjp in (statistics.vjp, jax.vjp))

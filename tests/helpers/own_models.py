@@ -125,9 +125,9 @@ def model_of(name):
 def on_one_device(model, batch, optimizer=ADAM, *, steps=3, microbatches=2):
     """The parameters after some steps, and the last loss."""
     loss, params = models.cross_entropy(model), model.init(jax.random.key(0))
-    of_microbatch = jax.jit(jax.value_and_grad(lambda params, part, key: loss(params, part, key).mean()))
+    of_microbatch = jax.jit(statistics.updating(jax.value_and_grad(lambda *given: loss(*given).mean())))
     optimizer = statistics.with_running_statistics(optimizer)
-    state, update = optimizer.init(params), jax.jit(optimizer.update)
+    state, update = optimizer.init(params), jax.jit(statistics.updating(optimizer.update))
     for step in range(steps):
         parts = [{name: np.split(x, microbatches)[i] for name, x in batch.items()} for i in range(microbatches)]
         each = [

@@ -12,7 +12,7 @@ from flax import linen, nnx
 
 from jfed import models
 from jfed.models import layers
-from jfed.statistics import is_running
+from jfed.statistics import is_running, updating
 
 KEY = jax.random.key(0)
 X = np.random.default_rng(0).normal(size=(3, 8, 7, 2)).astype(np.float32)
@@ -83,7 +83,7 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
         logits, statistics = by_flax(params, X)
         return jnp.sum(jnp.sin(logits)), statistics
 
-    loss, gradient = jax.jit(jax.value_and_grad(ours))(params)
+    loss, gradient = jax.jit(updating(jax.value_and_grad(ours)))(params)
     (wanted, statistics), wanted_gradient = jax.jit(jax.value_and_grad(theirs, has_aux=True))(params)
     close((loss, split(gradient)[0]), (wanted, split(wanted_gradient)[0]))
     close(jax.tree.map(np.subtract, split(params)[1], split(gradient)[1]), statistics)

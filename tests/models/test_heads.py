@@ -10,6 +10,7 @@ from helpers import small_comparisons, tiny_models
 from helpers.cases import cases
 
 from jfed import models, tree
+from jfed.statistics import updating
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)
@@ -88,8 +89,8 @@ def test_a_pretrained_model_and_adapters_of_it_have_a_head_too():
 def test_a_loss_on_the_features_alone_updates_running_statistics_once_without_padding_rows(name):
     model, x, _ = CLASSIFIERS[name]
     params, padded = drawn(model), np.concatenate([x, 9 * x[:1]])
-    by_features = jax.grad(lambda p: model.features_and_logits(p, padded, KEY, jnp.arange(4) < 3)[0].sum())
-    by_logits = jax.grad(lambda p: model.apply(p, x, KEY).sum())
+    by_features = updating(jax.grad(lambda p: model.features_and_logits(p, padded, KEY, jnp.arange(4) < 3)[0].sum()))
+    by_logits = updating(jax.grad(lambda p: model.apply(p, x, KEY).sum()))
     found, wanted = (tree.by_path(jax.jit(gradient)(params)) for gradient in (by_features, by_logits))
     for path in (path for path in wanted if "mean" in path or "var" in path):
         assert np.all(wanted[path])

@@ -128,37 +128,6 @@ def test_the_gradient_with_batch_normalisation_is_that_of_a_plain_loop(client_ma
     np.testing.assert_allclose(found, jax.jit(jax.grad(plain_loop, 1))(first, np.zeros(3)), rtol=1e-6)
 
 
-def test_a_gradient_for_an_optimizer_after_training_still_updates_the_statistics():
-    model, examples = MODELS["Linen, BatchNorm"]()
-    loss = functools.partial(job.in_training, model, examples=examples)
-    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH)
-
-    @jax.jit
-    def trained_and_gradient(first):
-        trained = local.train(work, first, examples, job.KEY)
-        return trained, jax.grad(loss)(trained)
-
-    trained, gradient = trained_and_gradient(job.first_of(model))
-    expected = jax.jit(jax.grad(loss))(trained)["batch_stats"]
-    assert statistics.is_running(expected) and optax.tree.norm(expected) > 0.01
-    jax.tree.map(np.testing.assert_allclose, gradient["batch_stats"], expected)
-
-
-def test_a_gradient_by_the_statistics_alone_after_training_still_updates_them():
-    model, examples = MODELS["Linen, BatchNorm"]()
-    work = local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH)
-
-    def gradient(trained):
-        return jax.grad(lambda stats: job.in_training(model, trained | stats, examples))(
-            {"batch_stats": trained["batch_stats"]}
-        )
-
-    trained = functools.partial(local.train, work, job.first_of(model), examples, job.KEY)
-    found, expected = jax.jit(lambda: gradient(trained()))(), jax.jit(gradient)(trained())
-    assert optax.tree.norm(expected) > 0.01
-    jax.tree.map(np.testing.assert_allclose, found, expected)
-
-
 def in_own_loop(method, first, cohort):
     return jax.lax.scan(lambda state, t: method.round(state, cohort, job.KEY), first, jnp.arange(2))[0].params
 
@@ -222,11 +191,11 @@ def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
         changed = cohort._replace(weight=cohort.weight.at[0].mul(1 + change))
         return method.round(method.init(first), changed, job.KEY)[0].params
 
-    for_optimizers = jax.grad(loss)(first)  # JAX keeps its programs
+    for_optimizers = statistics.updating(jax.grad(loss))(first)  # JAX keeps its programs
     found = jax.jit(jax.jacrev(lambda change: in_transformations(loss, trained(change))))(0.0)
     right = (loss(trained(1e-6)) - loss(trained(-1e-6))) / 2e-6
     np.testing.assert_allclose(found, np.full(6, right), rtol=1e-5)
-    jax.tree.map(np.testing.assert_array_equal, jax.grad(loss)(first), for_optimizers)
+    jax.tree.map(np.testing.assert_array_equal, statistics.updating(jax.grad(loss))(first), for_optimizers)
 
 
 def of_features(model, params, examples):

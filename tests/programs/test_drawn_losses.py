@@ -98,14 +98,13 @@ def test_the_derivative_of_a_drawn_loss_is_that_of_a_plain_loop(seed):
         @wrapped
         def train(shift):
             moved = clients._replace(examples={"x": X + shift * np.repeat([1, -1], 4)[:, None], "y": jnp.asarray(Y)})
-            return run.scan_rounds(method, sampling.full(steps=work.steps), moved, method.init(params), KEY, rounds=2)[
-                0
-            ]
+            sampler = sampling.full(steps=work.steps)
+            return method.params(run.scan_rounds(method, sampler, moved, method.init(params), KEY, rounds=2)[0])
 
         test = wrapped(lambda params: final(model.apply(params, X), Y).mean())
         named = {path[-1].key: x for path, x in jax.tree.leaves_with_path(params) if "Dense" in str(path)}
         loop = jax.jit(lambda shift: by_a_loop(shift, named, normalises, plain, plain_final))
         right = loop(0.3), (loop(0.3 + 1e-6) - loop(0.3 - 1e-6)) / 2e-6
-        jax.make_jaxpr(jax.grad(lambda shift: test(method.params(train(shift)))))(0.3)  # JAX keeps the parts' traces
-        found = jax.jit(jax.value_and_grad(lambda shift: test(method.params(train(shift)))))(0.3)
+        jax.make_jaxpr(jax.grad(lambda shift: test(train(shift))))(0.3)  # JAX keeps the parts' traces
+        found = jax.jit(jax.value_and_grad(lambda shift: test(train(shift))))(0.3)
         np.testing.assert_allclose(found, right, rtol=1e-4, atol=1e-7)

@@ -55,7 +55,6 @@ def entered(round_fn: Callable) -> Callable:
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
-        _reverse.note_round((args, kwargs))
         with _in_round():
             if compatibility.checks_types():
                 return _varying.on_each_device("round", functools.partial(reversible, **kwargs), *args)
@@ -140,8 +139,7 @@ class Jitted:
         plan, results = (None, None) if device is None else self._planned(args, device)
         if plan is None:
             try:
-                results = _executables.call(self._jitted, 0, *args, donated=self._donated(args))
-                return results if device is not None else _reverse.as_trained(results)
+                return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
             except Exception:
                 # A `vmap` over an explicit axis, such as one over seeds, splits arrays whose types did not show it.
                 if _validate.is_concrete(leaves) or _explicit.mesh_of(leaves) is None:
@@ -201,7 +199,6 @@ class _JittedRound(Jitted):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if not _is_in_round.get():
-            _reverse.note_round((args, kwargs))  # also if JAX has kept its trace
             cohorts = [x for x in (*args, *kwargs.values()) if isinstance(x, Cohort)]
             with _whole_batches.of(lambda: cohorts[0].size) if cohorts else contextlib.nullcontext():
                 return super().__call__(*args, **kwargs)

@@ -145,13 +145,12 @@ class Converted:
         model = model._replace(converted=self, scales_bytes=True, methods=call_fn)
         return model if self._head is None else with_head(model, both_fn, _path(self._head))
 
-    @_reverse.exact_after_training
     def _measured(self, run: Callable, params: Tree, x: Tree, key: jax.Array | None, real: jax.Array | None) -> Tree:
         """The result of `run`; in training its gradient updates the running statistics."""
         arrays = self._arrays(params)
         old = {name: arrays[name] for name in self._training.updates}
         real = None if real is None else real | ~jnp.any(real)
-        found, new = run(arrays | _reverse.constant_for_optimizers(old), x, key, real)
+        found, new = run(arrays | _reverse.read_statistics(old), x, key, real)
         if key is None or not old:
             return found
         labels.statistics(old, old | new)

@@ -160,7 +160,6 @@ def normalised(mode: Mode, layer: Tree, x: jax.Array) -> jax.Array:
 
 
 @labels.layer
-@_reverse.exact_after_training
 def _norm(layer: Tree, x: jax.Array, mode: Mode) -> jax.Array:
     scale, bias = layer["scale"], layer["bias"]
     if mode.norm.kind == "group":
@@ -168,7 +167,7 @@ def _norm(layer: Tree, x: jax.Array, mode: Mode) -> jax.Array:
     elif mode.trains:
         y = _measured(x, scale, bias, (layer["mean"].value, layer["var"].value), mode.real)
     else:
-        mean, variance = _reverse.constant_for_optimizers((layer["mean"].value, layer["var"].value))
+        mean, variance = _reverse.read_statistics((layer["mean"].value, layer["var"].value))
         y = _norms.fixed_norm(x, scale, bias, mean, variance, epsilon=_EPSILON)
     return y.astype(x.dtype)
 

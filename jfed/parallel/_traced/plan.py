@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
 from jfed import messages, statistics
-from jfed._base import _marks, _tracing
+from jfed._base import _marks, _running, _tracing
 from jfed._jax import bodies, dataflow, passes
 from jfed._jax.programs import are_arrays
 from jfed.core import Tree
@@ -73,7 +73,7 @@ def _forward(request: Request, batch: Tree) -> passes.Inlined:
     if request.microbatches > 1 and _marks.of(request.loss).made_of.criterion is None:
         _losses.check_mean("on_mesh", request.loss, request.params, microbatch, key, request.microbatches)
     total = _losses.total_of("on_mesh", request.loss)
-    with _tracing.changed(splits_vocabulary=request.size("tensor") > 1):
+    with _running.in_step(), _tracing.changed(splits_vocabulary=request.size("tensor") > 1):
         program = tracing.traced(lambda *leaves: jax.tree.leaves(total(*jax.tree.unflatten(structure, leaves))), shapes)
     opened = passes.inline(program, _CLOSED)
     if not all(are_arrays(eqn.invars) for eqn in opened.program.eqns):

@@ -57,7 +57,7 @@ class CompiledParams:
         self._compiled = compiled
 
     def __call__(self, state: State) -> Tree:
-        return _reverse.as_trained(self._compiled(state))
+        return self._compiled(state)
 
 
 def algorithm(request: planning.Request) -> Algorithm:

@@ -13,7 +13,7 @@ import optax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 from jfed import _reverse, mesh, statistics
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._distributed import _explicit
 from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _optimizer
@@ -148,7 +148,7 @@ def _hybrid(
 ) -> Algorithm:
     abstract = isinstance(workers, AbstractMesh)
     team = _workers.Workers(workers.size, workers.axis_names, workers) if abstract else _workers.of(where, workers)
-    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = _running.beside_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     same, dense_optimizer = dense_optimizer is None, optimizer if dense_optimizer is None else dense_optimizer
     dense_optimizer = _optimizer.transform_of(where, "dense_optimizer", dense_optimizer)
     mean = _workers.mean(where, team, all_reduce, None)
@@ -258,7 +258,7 @@ def _together(state: HybridState) -> HybridParams:
         columns = jnp.moveaxis(rows, 0, -2)
         return columns.reshape(*columns.shape[:-2], -1)
 
-    return _reverse.as_trained(HybridParams(state.features, jax.tree.map(one, state.dense)))
+    return HybridParams(state.features, jax.tree.map(one, state.dense))
 
 
 def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) -> tuple[HybridState, dict]:
@@ -301,7 +301,8 @@ def _update_dense(
 
     values, gradients, signals, period = [], [], [], method.period
     for h, y in zip(collected, labels, strict=True):
-        value, (gradient, signal) = jax.value_and_grad(loss_fn, (0, 1))(dense, h, y)
+        with _running.in_step():
+            value, (gradient, signal) = jax.value_and_grad(loss_fn, (0, 1))(dense, h, y)
         values.append(value)
         gradients.append(gradient)
         signals.append(signal)

@@ -30,10 +30,11 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._base._axis import permute, shifted, with_gradient
+from jfed._base._axis import permute, shifted
 from jfed.core import Tree
 from jfed.models._attention import Standard, attend, blocks
 from jfed.models._attention.standard import formula as standard_formula
+from jfed.parallel.layers._gradients import with_gradient
 from jfed.parallel.layers._sizes import check_split
 from jfed.parallel.layers.conjugate import exchanged, index, size
 from jfed.tree import select

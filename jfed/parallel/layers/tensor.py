@@ -30,6 +30,7 @@ from jfed._programs import _nan
 from jfed._training import _labels
 from jfed.core import Tree
 from jfed.parallel.layers import conjugate
+from jfed.parallel.layers._gradients import with_gradient
 from jfed.parallel.layers._sizes import check_split
 
 
@@ -48,7 +49,7 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
             f"product(x of dtype {x.dtype}): x must have a floating-point dtype. Convert it, for example with "
             "x.astype(jnp.float32)."
         )
-    return _product(*_axis.vary_alike(x, kernel))
+    return _reverse.in_both_modes(lambda: _product(*_axis.vary_alike(x, kernel)))
 
 
 @jax.custom_vjp
@@ -109,7 +110,7 @@ def gather_matmul(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax
     """
     if axis_name is None:
         return product(x, kernel)
-    return _axis.with_gradient(_ring_gather, _gather_matmul_backward, x, kernel, axis_name=axis_name)
+    return with_gradient(_ring_gather, _gather_matmul_backward, x, kernel, axis_name=axis_name)
 
 
 def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> jax.Array:
@@ -136,7 +137,7 @@ def matmul_scatter(x: jax.Array, kernel: jax.Array, axis_name: str | None) -> ja
     n = lax.axis_size(axis_name)
     fix = f"Pad the second-to-last dimension of x to a multiple of {n}"
     check_split(f"matmul_scatter(x of shape {x.shape})", x.shape[-2], "tokens of x", axis=axis_name, devices=n, fix=fix)
-    return _axis.with_gradient(_ring_scatter, _matmul_scatter_backward, x, kernel, axis_name=axis_name)
+    return with_gradient(_ring_scatter, _matmul_scatter_backward, x, kernel, axis_name=axis_name)
 
 
 def _ring_gather(x: jax.Array, kernel: jax.Array, axis_name: str) -> tuple[jax.Array, tuple]:

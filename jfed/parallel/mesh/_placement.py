@@ -13,7 +13,6 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jfed import _reverse
 from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
@@ -111,7 +110,7 @@ def axes_in(mesh: Mesh) -> Axes:
 def joined(model: Layered, parts: Parts) -> Tree:
     """The params of `model.init`, from parts with blocks [v, L / v, ...]."""
     blocks = jax.tree.map(lambda x: x.reshape(-1, *x.shape[2:]), parts.blocks)
-    return _reverse.as_trained(model.join(parts._replace(blocks=blocks)))
+    return model.join(parts._replace(blocks=blocks))
 
 
 def table(where: str, mesh: Mesh, schedule: Any, microbatches: int) -> Schedule | None:

@@ -185,11 +185,10 @@ def on_parts(loss: Callable, *, mesh: Mesh, specs: Tree) -> Callable:
 
     compiled = jax.jit(lambda params, batch, key: loss_fn(params, _constant(batch), key))
 
-    @_reverse.exact_after_training
     def checked(params: Tree, batch: Tree, key: jax.Array) -> jax.Array:
         _fits(params, specs, mesh)
-        with _reverse.for_optimizers():
-            return compiled(params, batch, key)  # only under jit may axes be left to the compiler
+        # Only under jit may axes be left to the compiler.
+        return _reverse.in_both_modes(lambda: compiled(params, batch, key))
 
     return checked
 

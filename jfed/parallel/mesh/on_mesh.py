@@ -27,8 +27,8 @@ import numpy as np
 import optax
 from jax.sharding import Mesh
 
-from jfed import messages, statistics
-from jfed._base import _validate
+from jfed import messages
+from jfed._base import _running, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed._user_code._values import has_value
@@ -182,7 +182,7 @@ def on_mesh(
     """
     where = "on_mesh"
     _validate.at_least_one(where, "microbatches", microbatches, "use 1 to process the whole batch at once")
-    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = _running.beside_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     compression = averaging.compression_of(where, mesh, uplink, all_reduce)
     all_reduce = _workers.all_reduce_of(where, None if compression and uplink is None else all_reduce)
     links = links_of(where, activations, activation_gradients)

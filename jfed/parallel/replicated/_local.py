@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import statistics, tree
-from jfed._base import _validate
+from jfed import tree
+from jfed._base import _running, _validate
 from jfed._storage._checkpoints.workers import has_rows_for_workers
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
@@ -136,7 +136,7 @@ def checked(
         )
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True) if outer is None else outer
     checked_inner, checked_outer = (
-        statistics.with_running_statistics(_optimizer.transform_of(where, name, given))
+        _running.beside_statistics(_optimizer.transform_of(where, name, given))
         for name, given in (("inner", inner), ("outer", outer))
     )
     return Local(where, team, _gradient_of(where, loss, team), checked_inner, checked_outer, steps, completed)

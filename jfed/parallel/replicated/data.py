@@ -20,8 +20,8 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
-from jfed import shuffle, statistics, tree
-from jfed._base import _marks, _validate
+from jfed import shuffle, tree
+from jfed._base import _marks, _running, _validate
 from jfed._distributed import _explicit
 from jfed._jax import passes
 from jfed._storage._checkpoints.workers import has_rows_for_workers
@@ -107,7 +107,7 @@ def data_parallel(
     """
     where = "data_parallel"
     team = _workers.of(where, workers)
-    optimizer = statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
+    optimizer = _running.beside_statistics(_optimizer.transform_of(where, "optimizer", optimizer))
     mean = _workers.mean(where, team, all_reduce, uplink)
     one = _losses.total_and_gradient(where, loss)
     _validate.flags(where, gradient_norm=gradient_norm)

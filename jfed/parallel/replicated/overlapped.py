@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import Mesh
 
-from jfed import _reverse, tree
+from jfed import tree
 from jfed._base import _validate
 from jfed._distributed import _explicit
 from jfed._storage._checkpoints.workers import has_rows_for_workers
@@ -243,8 +243,8 @@ def eager_diloco(
         Algorithm(
             init_fn,
             LocalRound(local, EagerState, own=EagerState._fields[:-1], end=synchronise).whole,
-            lambda state: _reverse.as_trained(
-                jax.tree.map(lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer))
+            lambda state: jax.tree.map(
+                lambda x: jnp.mean(x, 0), jax.vmap(_optimizer.evaluated)(state.params, state.outer)
             ),
         )
     )

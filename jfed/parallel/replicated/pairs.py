@@ -16,7 +16,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _reverse, tree
+from jfed import tree
 from jfed._base import _axis, _validate
 from jfed._distributed import _explicit
 from jfed._storage._checkpoints.workers import has_rows_for_workers
@@ -112,7 +112,7 @@ def gossip_diloco(
     def params_fn(state: GossipState) -> Tree:
         oldest = state.age == state.age.max()
         mean = jax.tree.map(lambda x: jnp.mean(x, 0, where=oldest.reshape(-1, *[1] * (x.ndim - 1))), models_of(state))
-        return _reverse.as_trained(mean)
+        return mean
 
     round_fn = LocalRound(local, GossipState, own=("params", "outer", "inner"), end=synchronise).whole
     return _declaration.explicit(

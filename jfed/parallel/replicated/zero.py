@@ -24,8 +24,7 @@ import optax
 from jax import lax
 from jax.sharding import Mesh
 
-from jfed import _reverse, statistics
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._base._axis import cut, joined, uncut
 from jfed._distributed import _explicit
 from jfed._host import _machine
@@ -219,7 +218,7 @@ def _zero(
         if gradient_norm:
             metrics["gradient_norm"] = jnp.sqrt(lax.psum(squared_length(gradient), team.axis_name))
         gradient = gradient if clip_norm is None else clipped(gradient)
-        updates, state = statistics.with_running_statistics(_of_shares(optimizer, params, team)).update(
+        updates, state = _running.beside_statistics(_of_shares(optimizer, params, team)).update(
             gradient, state, mine, value=value
         )
         whole = all_gather(_optimizer.stepped(mine, updates), team.axis_name)
@@ -228,7 +227,7 @@ def _zero(
 
     spread = _workers.stepping(team, step, ZeroState, "optimizer")
     round_fn = _workers.in_microbatches(where, team, loss, spread, accumulate, separate)
-    return Algorithm(init_fn, round_fn, lambda state: _reverse.as_trained(state.params))
+    return Algorithm(init_fn, round_fn, lambda state: state.params)
 
 
 def _shares(x: jax.Array, team: _workers.Workers) -> jax.Array:

@@ -15,8 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jfed import mesh, statistics, tree
-from jfed._base import _validate
+from jfed import mesh, tree
+from jfed._base import _running, _validate
 from jfed._training import _keys, _optimizer
 from jfed.core import Tree
 from jfed.parallel.pipeline.weights import read, written
@@ -61,7 +61,7 @@ def parts_of(
             "one such as scale_by_age(), or None for no correction."
         )
     return Parts(
-        statistics.with_running_statistics(_optimizer.transform_of(where, "optimizer", optimizer)),
+        _running.beside_statistics(_optimizer.transform_of(where, "optimizer", optimizer)),
         optax.with_extra_args_support(correction),
         buffer,
     )

@@ -1,0 +1,130 @@
+"""A derivative is true at running statistics, and only a declared step updates them."""
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from helpers.cases import cases
+
+from jfed import algorithms, data, local, mesh, models, parallel, sampling, statistics
+
+KEY, RATE = jax.random.key(0), 0.2
+X = np.random.default_rng(0).normal(2, 1, (8, 3)).astype("f")
+
+
+class Net(nn.Module):
+    @nn.compact
+    def __call__(self, x, train):
+        return jnp.sin(nn.BatchNorm(not train, momentum=0.5)(nn.Dense(2)(x))).sum(-1)
+
+
+MODEL = models.from_linen(Net(), X)
+FIRST = MODEL.init(KEY)
+OPTIMIZER = statistics.with_running_statistics(optax.sgd(RATE))
+
+
+def loss(params, x, key=KEY):
+    return MODEL.apply(params, x, key).mean()
+
+
+def loss_of_rows(params, x, key, real=None):
+    return MODEL.apply(params, x, key, real)
+
+
+def in_flax(scale, train):
+    """The loss after two steps on `scale * X`."""
+
+    def plain(weights, stats, x, train):
+        y, new = Net().apply({"params": weights, "batch_stats": stats}, x, train, mutable=["batch_stats"])
+        return y.mean(), new["batch_stats"]
+
+    weights, stats = FIRST["params"], FIRST["batch_stats"].value
+    for _ in range(2):
+        gradient, stats = jax.grad(plain, has_aux=True)(weights, stats, scale * X, True)
+        weights = optax.tree.add_scale(weights, -RATE, gradient)
+    return plain(weights, stats, X, train)[0]
+
+
+def step(params, x):
+    updates, _ = OPTIMIZER.update(jax.grad(loss)(params, x), OPTIMIZER.init(params))
+    return optax.apply_updates(params, updates)
+
+
+def test_the_derivative_after_a_compiled_training_is_true_on_every_call():
+    work = local.sgd(loss_of_rows, optax.sgd(RATE), batch_size=8, epochs=2)
+    method, clients = algorithms.fedavg(work), data.population(X, [8])
+
+    @jax.jit
+    def trained(scale):
+        cohort = sampling.full(steps=work.steps)(clients._replace(examples=scale * X), KEY, 0)
+        return method.params(method.round(method.init(FIRST), cohort, KEY)[0])
+
+    def both(scale):
+        params = trained(scale)
+        return loss(params, X, None) + loss(params, X)
+
+    right = jax.jit(jax.grad(lambda scale: in_flax(scale, False) + in_flax(scale, True)))(1.0)
+    np.testing.assert_allclose([jax.grad(both)(1.0) for _ in range(2)], right, rtol=1e-3)
+
+
+@pytest.mark.parametrize("derivative", cases(jax.grad, further=[jax.jacfwd]))
+def test_the_derivative_through_steps_of_ones_own_is_that_of_flax(derivative):
+    declared = jax.jit(statistics.updating(step))
+
+    def after(scale):
+        return loss(declared(declared(FIRST, scale * X), scale * X), X, None)
+
+    right = jax.jit(jax.value_and_grad(lambda scale: in_flax(scale, False)))(1.0)
+    np.testing.assert_allclose([after(1.0), jax.jit(derivative(after))(1.0)], right, rtol=1e-3)
+
+
+def on_a_mesh():
+    method = parallel.on_mesh(MODEL, optax.sgd(RATE), mesh=mesh.make((1,), ("data",)), batch=X, loss=loss_of_rows)
+    return method.params(method.round(method.init(FIRST), X, KEY)[0])
+
+
+def by_a_gradient_of_ones_own():
+    def sums_of(shared, client, params, batch):
+        value, gradient = jax.value_and_grad(loss)(params, batch(0).examples)
+        return local.Sums(gradient, value, jnp.ones(()))
+
+    work = local.sgd(loss_of_rows, optax.sgd(RATE), batch_size=8).remake(lambda _, optimizer: (sums_of, optimizer))
+    return local.train(work, FIRST, X, KEY)
+
+
+def by_a_server_of_ones_own():
+    work, server = local.sgd(loss_of_rows, optax.sgd(RATE), batch_size=8), optax.sgd(1.0)
+    method = algorithms.federated(
+        work, message=lambda params: params, server=statistics.with_running_statistics(server)
+    )
+    cohort = sampling.full(steps=work.steps)(data.population(X, [8]), KEY, 0)
+    return method.round(method.init(FIRST), cohort, KEY)[0].params
+
+
+@pytest.mark.parametrize("trained", [on_a_mesh, by_a_gradient_of_ones_own, by_a_server_of_ones_own])
+def test_a_step_that_jfed_takes_needs_no_declaration(trained):
+    _, new = Net().apply(FIRST | {"batch_stats": FIRST["batch_stats"].value}, X, True, mutable=["batch_stats"])
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, 1e-4), trained()["batch_stats"].value, new["batch_stats"]
+    )
+
+
+def test_a_step_that_is_not_declared_is_refused():
+    with pytest.raises(ValueError, match=r"with @jfed\.statistics\.updating"):
+        jax.eval_shape(step, FIRST, X)
+
+
+def test_around_an_untyped_map_they_move_by_their_mean_or_the_step_is_refused():
+    @mesh.shard_map(mesh=mesh.make((2,), ("data",)), in_specs=(jax.P(), jax.P("data")), out_specs=jax.P())
+    def split(params, x):
+        return jax.lax.pmean(loss(params, x), "data")
+
+    (found,) = jax.jit(lambda: statistics.vjp(lambda params: split(params, X), FIRST)[1](1.0))()
+    h = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).reshape(2, 4, 2)
+    change = found["batch_stats"].value["BatchNorm_0"]
+    np.testing.assert_allclose(change["mean"], -h.mean((0, 1)) / 2, rtol=1e-4)
+    np.testing.assert_allclose(change["var"], (1 - h.var(1).mean(0)) / 2, rtol=1e-4)
+    with pytest.raises(ValueError, match="inside the map"):
+        jax.eval_shape(statistics.updating(jax.grad(split)), FIRST, X)
