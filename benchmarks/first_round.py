@@ -1,7 +1,7 @@
 """The first round, a later round and the peak memory of unedited PyTorch modules, in jfed and in PyTorch.
 
-Four clients each take two steps of SGD with momentum. Each peer is a process of its own with an empty cache, so its
-first round includes imports, and in jfed conversion and compilation.
+Four clients each take two steps of SGD with momentum. Each peer is a process of its own, so its first round includes
+imports, and in jfed conversion and compilation. jfed runs with an empty cache, and then again with that cache.
 
 Claim: no model falls off a cliff, and the wait for the first round grows with the number of layers.
 
@@ -28,12 +28,11 @@ MODELS = """text_cnn encoder alexnet vgg11_bn squeezenet1_1 resnet18 resnet50 sh
 regnet_y_400mf efficientnet_b0 densenet121""".split()
 
 
-def measure(peer: str, model: str, rounds: int) -> dict[str, float]:
+def measure(peer: str, model: str, rounds: int, cache: str) -> dict[str, float]:
     """The seconds until the end of the first round, the median of those of later ones, and the peak memory."""
     command = [sys.executable, str(Path(__file__).parent / "peers" / "first_round_peer.py"), peer, model, str(rounds)]
-    with tempfile.TemporaryDirectory() as cache:
-        began = time.time()
-        done = subprocess.run(command, env=os.environ | {"JFED_CACHE": cache}, capture_output=True, text=True)
+    began = time.time()
+    done = subprocess.run(command, env=os.environ | {"JFED_CACHE": cache}, capture_output=True, text=True)
     if done.returncode:
         sys.exit(done.stderr)
     printed = json.loads(done.stdout)
@@ -52,9 +51,13 @@ def main() -> None:
     rows: list[Any] = []
     with report.progress(len(names), "measuring", unit="models") as advance:
         for name in names:
-            ours, theirs = (measure(peer, name, 1 + repeats) for peer in ("jfed", "PyTorch"))
+            with tempfile.TemporaryDirectory() as cache:
+                ours, theirs, again = (measure(peer, name, 1 + repeats, cache) for peer in ("jfed", "PyTorch", "jfed"))
             row = {"model": name} | {x: report.human_seconds(ours[x]) for x in ("first round", "round")}
-            rows.append(row | {f"{x}, over PyTorch's": f"{ours[x] / theirs[x]:.2f}" for x in ours})
+            row |= {f"{x}, over PyTorch's": f"{ours[x] / theirs[x]:.2f}" for x in ours}
+            rows.append(
+                row | {"first round again, over PyTorch's": f"{again['first round'] / theirs['first round']:.2f}"}
+            )
             advance(1)
     print(report.table("FedAvg in jfed, beside PyTorch with a client on each core", rows))
 

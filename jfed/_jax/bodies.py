@@ -10,6 +10,8 @@ No other module knows the names and parameters that JAX gives them. A reader mat
 """
 
 import dataclasses
+import functools
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -312,12 +314,6 @@ def of(eqn: JaxprEqn) -> Holder | None:
     return None if kind is None else kind(eqn.params, len(eqn.invars))
 
 
-def of_primitive(primitive: Primitive, parameters: Mapping[str, Any], operands: int) -> Holder | None:
-    """As `of`, for an operation with so many operands that is not yet part of a program."""
-    kind = _HOLDERS.get(primitive.name)
-    return None if kind is None else kind(parameters, operands)
-
-
 def opened(eqn: JaxprEqn, keep: Kinds = ()) -> ClosedJaxpr | None:
     """The program that computes an operation from its operands; None if it has none, or is of a kind to `keep`."""
     holder = of(eqn)
@@ -372,9 +368,30 @@ def equations(jaxpr: Jaxpr) -> list[JaxprEqn]:
     return found
 
 
-def primitives(jaxpr: Jaxpr) -> set[str]:
+def once_for_each[Fact](function: Callable[[Jaxpr], Fact]) -> Callable[[Jaxpr], Fact]:
+    """Keeps a function's result for as long as its jaxpr lives. The result must hold no part of the jaxpr."""
+    known = weakref.WeakKeyDictionary[Jaxpr, Fact]()
+
+    @functools.wraps(function)
+    def once(jaxpr: Jaxpr) -> Fact:
+        if jaxpr not in known:
+            known[jaxpr] = function(jaxpr)
+        return known[jaxpr]
+
+    return once
+
+
+@once_for_each
+def primitives(jaxpr: Jaxpr) -> frozenset[str]:
     """The names of all operations in a jaxpr, at any depth."""
-    return {eqn.primitive.name for eqn in equations(jaxpr)}
+    within = (primitives(body) for eqn in jaxpr.eqns for body in inner(eqn))
+    return frozenset(eqn.primitive.name for eqn in jaxpr.eqns).union(*within)
+
+
+@once_for_each
+def size(jaxpr: Jaxpr) -> int:
+    """The number of operations in a jaxpr, at any depth."""
+    return len(jaxpr.eqns) + sum(size(body) for eqn in jaxpr.eqns for body in inner(eqn))
 
 
 def find(jaxpr: Jaxpr, kind: type[Holder]) -> list[Any]:

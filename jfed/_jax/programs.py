@@ -57,8 +57,12 @@ def with_constants_first(program: ClosedJaxpr) -> ClosedJaxpr:
 
 def can_be_called(program: ClosedJaxpr) -> bool:
     """Whether a call of jfed may hold a program; the transformations of `Ref`s know only JAX's calls."""
-    jaxpr, eqns = program.jaxpr, bodies.equations(program.jaxpr)
-    return are_arrays([*jaxpr.constvars, *jaxpr.invars, *(v for eqn in eqns for v in eqn.outvars)])
+    return are_arrays([*program.jaxpr.constvars, *program.jaxpr.invars]) and _computes_arrays(program.jaxpr)
+
+
+@bodies.once_for_each
+def _computes_arrays(jaxpr: Jaxpr) -> bool:
+    return all(are_arrays(eqn.outvars) and all(map(_computes_arrays, bodies.inner(eqn))) for eqn in jaxpr.eqns)
 
 
 def without_high_primitives(program: ClosedJaxpr, *operands: Any) -> ClosedJaxpr:

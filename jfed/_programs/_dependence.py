@@ -4,6 +4,7 @@ All results of an unknown operation depend on all its operands, so the answer er
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -36,6 +37,11 @@ def dependent(jaxpr: Jaxpr, inputs: Sequence[bool], labelled: Mapping[str, bool]
     """
     analysis = _Dependence(labelled, has_sources=any(inputs) or any(labelled.values()))
     return passes.propagate(ClosedJaxpr(jaxpr, [0] * len(jaxpr.constvars)), inputs, analysis)
+
+
+def inputs_read(program: ClosedJaxpr) -> list[int]:
+    """`dependent` for all inputs in one pass: for each result, a number with a bit for each input that it may read."""
+    return passes.propagate(program, [1 << place for place in range(len(program.in_avals))], _Reading())
 
 
 def of_labelled(program: ClosedJaxpr, inputs: Sequence[bool], name: str) -> list[bool]:
@@ -80,6 +86,20 @@ class _Dependence(passes.Analysis[bool]):
             return [self.has_sources] * len(eqn.outvars)
         within = (any(dependent(body, [False] * len(body.invars), self.labelled)) for body in bodies.inner(eqn))
         return [any(operands) or any(within)] * len(eqn.outvars)
+
+
+class _Reading(passes.Analysis[int]):
+    keep = _Dependence.keep
+
+    def constant(self, array: Any) -> int:
+        return 0
+
+    def join(self, first: int, second: int) -> int:
+        return first | second
+
+    def operation(self, eqn: JaxprEqn, operands: list[int]) -> list[int]:
+        read = functools.reduce(self.join, operands, 0) if programs.are_arrays(eqn.invars) else -1
+        return [read] * len(eqn.outvars)
 
 
 @dataclasses.dataclass

@@ -1,8 +1,9 @@
-"""Compiles each program once: for all methods and settings of a comparison, and for the commands after it.
+"""Compiles each program once: for all methods and settings of a comparison, and for later processes.
 
 Programs are always traced, so an edit of any code, or of what it reads, shows in their `_key`. For a known key, jfed
 skips rewriting, lowering and compiling. The arrays of JAX that a program closes over become its arguments, so two
 learning rates share an executable. Those for a CPU are also kept in `_storage._cache`; JAX keeps an accelerator's.
+Outside of a comparison, a small program that is not cut for the cores is left to `jax.jit`, whose calls are faster.
 
 A key is a checksum of the trace, the libraries, JAX's settings and the processor. None is made from source, so none can
 miss an edit. Programs that call back to Python, hold a primitive of another library, or run on several devices are not
@@ -33,12 +34,13 @@ from jfed._cpu import _kernels
 from jfed._distributed import _closures
 from jfed._gpu import compiler
 from jfed._host import _machine, _stopwatch
-from jfed._jax import compatibility, programs, unread
+from jfed._jax import bodies, compatibility, programs, unread
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
 
 _FEW_ARRAYS = 16
+_MANY_OPERATIONS = 1000  # of a program that takes much longer to build than to look up
 _KEPT = 48  # executables in memory; the one that was not used for longest goes first
 _WORTH_KEEPING = 0.1  # seconds of building
 _LONG_WAIT = 1.0  # seconds of compiling, after which its memory is worth returning
@@ -68,6 +70,11 @@ def are_reused() -> bool:
     return _in_memory.get() is not None
 
 
+def is_worth_keeping(program: ClosedJaxpr) -> bool:
+    """Whether `call` looks a program up outside of `reused` too."""
+    return bodies.size(program.jaxpr) >= _MANY_OPERATIONS
+
+
 def started(jitted: Any, shapes: Sequence[jax.ShapeDtypeStruct], options: tuple) -> Future:
     """Starts to compile a function of `jax.jit`, or to load it, on another thread.
 
@@ -81,6 +88,8 @@ def started(jitted: Any, shapes: Sequence[jax.ShapeDtypeStruct], options: tuple)
     """
     traced, known = jitted.trace(*shapes), _in_memory.get()
     device = _device_of(shapes)
+    if known is None and _are_kept():
+        known = {}
     key = None
     if known is not None and device is not None and not jax.distributed.is_initialized():
         placed = [x.sharding is not None for x in shapes]
@@ -123,6 +132,10 @@ def compiled(jitted: Any, *args: Any, donated: range = range(0)) -> tuple[Callab
         return _closures.compiled(jitted, *args, donated=donated)
 
 
+def _are_kept() -> bool:
+    return bool(_cache.limit()) and jax.default_backend() == "cpu"
+
+
 def _counted_as_compiling(jitted: Any) -> contextlib.AbstractContextManager:
     """The first call of a function, as on a mesh, returns once JAX has compiled it."""
     if not are_reused() or jitted in _called or programs.is_compiling():
@@ -142,13 +155,15 @@ def prepared(jitted: Any, static: int, *args: Any, donated: range = range(0)) ->
     """Starts to compile what `call` will run, of whose arrays only shapes matter; None if `jax.jit` must do that."""
     leaves = jax.tree.leaves(args[static:])
     is_checked = jax.config.jax_disable_jit or jax.config.jax_debug_nans or jax.config.jax_debug_infs
-    if not are_reused() or is_checked or programs.is_compiling() or not _validate.is_concrete(leaves):
+    if not (are_reused() or _are_kept()) or is_checked or programs.is_compiling() or not _validate.is_concrete(leaves):
         return None
     placed = tuple(shape_of(x).sharding for x in leaves)
     if any(x is not None and len(x.device_set) > 1 for x in placed) or not jax.sharding.get_abstract_mesh().empty:
         return None
     with _tracing, _stopwatch.doing("compiling"), _machine.garbage_kept():
         traced = jitted.trace(*args)
+        if not (are_reused() or is_worth_keeping(traced.jaxpr)):
+            return None
         known = _of_traces.setdefault(traced.jaxpr, {})
         if (placed, donated) not in known:
             known[placed, donated] = _with_arguments(traced.jaxpr, leaves, donated, jax.tree.structure(traced.out_info))

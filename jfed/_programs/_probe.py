@@ -22,7 +22,7 @@ from jfed._base import _marks, _tracing
 from jfed._host import _machine
 from jfed._jax import bodies, compatibility, unread
 from jfed._jax.equality.content import content
-from jfed._programs import _executables, _fixed, _rows
+from jfed._programs import _fixed, _rows
 from jfed._programs._key import key_of
 from jfed._storage import _cache
 from jfed.core import Tree
@@ -111,8 +111,8 @@ def _by_program(function: Callable[..., Tree], shapes: tuple, which: range, is_l
 
 
 def _answer(program: ClosedJaxpr | None, which: range, x64: bool) -> bool:
-    """The result of the probe, which a comparison keeps for later commands."""
-    key = key_of("influence", program, which) if _executables.are_reused() else None
+    """The result of the probe, which is kept for later processes."""
+    key = key_of("influence", program, which) if _cache.limit() else None
     stored = None if key is None else _cache.read(key)
     if stored is not None:
         return stored == b"True"

@@ -7,6 +7,7 @@ certificate. With an `authority`, the server checks a certificate of each node t
 """
 
 import contextlib
+import functools
 import os
 import socket
 import ssl
@@ -206,9 +207,11 @@ def _take_part(
             if file is not None:
                 save(node, file)
 
+    say_once = functools.cache(say)  # a node traces, checks and compiles each of its works in several steps
+
     @contextlib.contextmanager
     def compiling() -> Iterator[None]:
-        say("compiling the training program")
+        say_once("compiling the training program")
         with line.compiling():
             yield
 

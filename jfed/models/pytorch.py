@@ -11,6 +11,7 @@ import numpy as np
 
 from jfed import messages
 from jfed._base import _origins
+from jfed._cpu import _kernels
 from jfed._host import _torch
 from jfed.core import Tree
 from jfed.models.interface import Model, as_model
@@ -78,6 +79,7 @@ def from_torch(
     Raises:
       ValueError: if an operation is not known, or control flow depends on data; it names the line of the module.
     """
+    _kernels.prepare()  # on another core, while the module is converted
     with _torch.seeded(0):
         from jfed.models._from_torch.converted import Converted, Options
 

@@ -111,6 +111,13 @@ FAULTS = [
         "tests/models/test_statistics_in_derivatives.py -k on_a_mesh",
     ),
     Fault(
+        "kept programs: a script builds them again",
+        "jfed/_programs/_executables.py",
+        'bool(_cache.limit()) and jax.default_backend() == "cpu"',
+        "False",
+        "tests/programs/test_kept_programs.py",
+    ),
+    Fault(
         "statistics: a derivative stops at them",
         "jfed/_reverse/mending.py",
         "if _tracing.now().is_in_step else arrays",

@@ -85,7 +85,7 @@ class Jitted:
         self._jitted = jax.jit(function, donate_argnums=given_up, inline=inline and jax.Inline.JAX_EARLY)
         self._donate = donate
         self._plans: dict[Any, Plan] = {}
-        self._uncut: set[tuple] = set()
+        self._uncut: dict[tuple, bool] = {}  # by the signature of its arguments, whether a program is worth keeping
         self._lock = threading.RLock()  # so that threads do not compile the same program at once
         functools.update_wrapper(self, function)
         self._made_of: tuple = function, donate, inline
@@ -135,11 +135,13 @@ class Jitted:
             args = inspect.signature(self.__wrapped__).bind(*args, **kwargs).args
         leaves = jax.tree.leaves(args)
         _check_on_device(leaves)
-        device = None if _signature(args) in self._uncut else _cpu_of(leaves)
+        signature = _signature(args)
+        device = None if signature in self._uncut else _cpu_of(leaves)
         plan, results = (None, None) if device is None else self._planned(args, device)
         if plan is None:
+            call = _executables.call if _executables.are_reused() or self._uncut.get(signature) else _closures.call
             try:
-                return _executables.call(self._jitted, 0, *args, donated=self._donated(args))
+                return call(self._jitted, 0, *args, donated=self._donated(args))
             except Exception:
                 # A `vmap` over an explicit axis, such as one over seeds, splits arrays whose types did not show it.
                 if _validate.is_concrete(leaves) or _explicit.mesh_of(leaves) is None:
@@ -174,7 +176,7 @@ class Jitted:
                         return plan, jax.tree.structure(traced.out_info)
         if len(self._uncut) >= _KNOWN:
             self._uncut.clear()
-        self._uncut.add(_signature(args))
+        self._uncut[_signature(args)] = _executables.is_worth_keeping(traced.jaxpr)
         return None, None
 
     def _donated(self, args: tuple) -> range:

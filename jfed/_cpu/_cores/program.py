@@ -80,10 +80,10 @@ def _with_own_results(function: Callable[..., list]) -> Callable[..., list]:
     """Gives each result memory of its own, even if it is one of the arguments."""
 
     def own(*values: Any) -> list:
-        held, results = list(values), []
+        held, results = {id(x): x for x in values}, []
         for x in function(*values):
-            results.append(jnp.array(x, copy=True) if any(x is other for other in held) else jnp.asarray(x))
-            held.append(x)
+            results.append(jnp.array(x, copy=True) if id(x) in held else jnp.asarray(x))
+            held[id(x)] = x
         return results
 
     return own

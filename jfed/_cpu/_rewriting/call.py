@@ -1,5 +1,6 @@
 """The call that marks a program for the kernels. Its derivatives and its `vmap` are marked calls again."""
 
+import collections
 import contextlib
 import contextvars
 import functools
@@ -104,7 +105,7 @@ def _of_some(jaxpr: ClosedJaxpr, operands: Sequence[Any], chosen: Sequence[bool]
 
 
 def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr, kernels: bool) -> tuple[list, list]:
-    if any(at is not None for at in axes) and any(_ignored_operands(jaxpr.jaxpr)):
+    if any(at is not None for at in axes) and _ignored_operands(jaxpr.jaxpr):
         # JAX would trace a result without the axis, whose derivative has it.
         pairs = zip(operands, axes, strict=True)
         operands = [jax.lax.broadcast(x, (axis.size,)) if at is None else x for x, at in pairs]
@@ -117,21 +118,29 @@ def _batch(axis: Any, operands: Sequence, axes: Sequence, *, jaxpr: ClosedJaxpr,
     return _again(lambda: mapped(*operands), kernels), result_axes
 
 
-def _ignored_operands(jaxpr: Jaxpr) -> Iterator[tuple[Any, Any]]:
-    """The types `(operand, result)` wherever a result of a `custom_jvp` does not depend on a floating operand."""
-    for call in bodies.find(jaxpr, bodies.CustomJvp):
-        if call.operands < 2:
-            continue
-        body = call.body
-        for place, x in enumerate(body.in_avals):
-            if isinstance(x, jax.core.ShapedArray) and jax.dtypes.issubdtype(x.dtype, np.inexact):
-                reads = _dependence.dependent(body.jaxpr, [i == place for i in range(call.operands)], {})
-                yield from ((x, y) for y, yes in zip(body.out_avals, reads, strict=True) if not yes)
+@bodies.once_for_each
+def _ignored_operands(jaxpr: Jaxpr) -> set[tuple[int, int]]:
+    """The ranks `(operand, result)` wherever a result of a `custom_jvp` does not depend on a floating operand."""
+    ranks = set[tuple[int, int]]()
+    for eqn in jaxpr.eqns:
+        ranks.update(*map(_ignored_operands, bodies.inner(eqn)))
+        if len(eqn.invars) > 1 and isinstance(call := bodies.of(eqn), bodies.CustomJvp):
+            ranks.update(_unread_ranks(call.body))
+    return ranks
+
+
+def _unread_ranks(body: ClosedJaxpr) -> Iterator[tuple[int, int]]:
+    floats = collections.defaultdict[int, int](int)  # by their rank, with a bit for each input
+    for place, x in enumerate(body.in_avals):
+        if isinstance(x, jax.core.ShapedArray) and jax.dtypes.issubdtype(x.dtype, np.inexact):
+            floats[x.ndim] |= 1 << place
+    for y, read in zip(body.out_avals, _dependence.inputs_read(body), strict=True):
+        yield from ((rank, y.ndim) for rank, inputs in floats.items() if inputs & ~read)
 
 
 def _lacks_an_axis(program: ClosedJaxpr) -> bool:
     """Whether `vmap` may have given an axis to a derivative and not to its value, which breaks a traced program."""
-    return any(x.ndim > y.ndim for x, y in _ignored_operands(program.jaxpr))
+    return any(of_operand > of_result for of_operand, of_result in _ignored_operands(program.jaxpr))
 
 
 def _jvp(primals: Sequence, tangents: Sequence, *, jaxpr: ClosedJaxpr, kernels: bool) -> tuple[list, list]:
