@@ -11,6 +11,7 @@ import importlib
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
@@ -51,6 +52,11 @@ class Check:
     changed: str = ""
     differs: str = ""
     planted: str = ""
+
+
+def with_stored_seeds(run):
+    """Lets Rand-k and rotations take their seeds directly from the key, as in the draws that the sources were given."""
+    return mock.patch("jfed.compress.message._for_a_seed", lambda key: key)(run)
 
 
 def stored(name):

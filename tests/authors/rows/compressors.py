@@ -6,7 +6,7 @@ Where a compressor is random, the source got jfed's draws: its uniform numbers, 
 import jax
 import numpy as np
 
-from authors.checks import Check, Source, stored
+from authors.checks import Check, Source, stored, with_stored_seeds
 from jfed import compress
 
 GRACE = Source("sands-lab/grace", "fd3a7f4", is_authors=False)
@@ -16,6 +16,7 @@ EF_SGD = Source("epfml/error-feedback-SGD", "0f92041", is_authors=True)
 def compressed(name, run, compressor_of, senders="one"):
     """The run of `compressor_of(factor)` with its state, on one sender or on "several" along the axis "senders"."""
 
+    @with_stored_seeds
     def gap(factor=1.0):
         updates, compressor = stored("compress.inputs")[senders], compressor_of(factor)
 

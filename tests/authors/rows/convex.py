@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from authors.checks import TOLERANCE, Check, Source, stored
+from authors.checks import TOLERANCE, Check, Source, stored, with_stored_seeds
 from jfed import algorithms, compress, core, data, local
 from jfed.algorithms.first_order.ef21 import ef21_step_size
 from jfed.problems import Constants
@@ -39,6 +39,7 @@ def descended(name, options_of, *, penalty=l2, equal_sizes=False, whole_first=No
       whole_first: `(stored arrays) -> options` that replace some in the first round, which is then not compressed.
     """
 
+    @with_stored_seeds
     def gap(factor=1.0):
         inputs, theirs = stored("convex.inputs"), stored(name)
         owner = np.arange(72) // 18 if equal_sizes else inputs["owner"]
