@@ -25,6 +25,13 @@ def calls_in(error: BaseException) -> tuple[Call, ...]:
     return getattr(error, "_ended_calls", ())
 
 
+class _Ended(tuple[Call, ...]):
+    """The calls in an error. They stay behind if it is sent to another process, since closures cannot be pickled."""
+
+    def __reduce__(self) -> tuple:
+        return tuple, ()
+
+
 class _Redeclared:
     """The result of `noting_calls` for a function that keeps its name in its module, by which pickle would find it."""
 
@@ -43,7 +50,7 @@ def _noted(call: Call, function: Callable) -> Any:
     try:
         made = function(*call.args, **call.kwargs)
     except Exception as error:
-        vars(error)["_ended_calls"] = (call, *calls_in(error))
+        vars(error)["_ended_calls"] = _Ended((call, *calls_in(error)))
         raise
     if not isinstance(made, Algorithm):
         return made
