@@ -3,11 +3,11 @@
 Batch normalisation keeps a running mean and variance for evaluation. They are part of `params`, so that clients send
 them and servers average them. A node `Running` separates them from weights.
 
-A derivative of a model is its true derivative, also by its running statistics. Only in jfed's training, and in a step
-that `updating` declares, `measure` defines their gradient as `old - new`. An optimizer from `with_running_statistics`
-subtracts that without scaling, so that the new statistics replace the old ones. If a loss runs a layer several times,
-JAX adds these gradients; `vjp` takes their mean instead, and leaves out what the loss itself adds there, as by a
-penalty on all parameters.
+In jfed's rounds, and in a step that `updating` declares, `measure` defines their gradient as `old - new`. An optimizer
+from `with_running_statistics` subtracts that without scaling, so that the new statistics replace the old ones. If a
+loss runs a layer several times, `vjp` takes the mean of these gradients, and leaves out what the loss itself adds
+there, as by a penalty on all parameters. Elsewhere a derivative is the true one, but the gradient at the statistics of
+a model in training is refused, since it could be meant either way.
 """
 
 import functools
@@ -23,8 +23,9 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jfed import _reverse
 from jfed._base import _axis, _tracing
 from jfed._base._running import Running, beside_statistics, in_step, is_running
-from jfed._jax import bodies, compatibility, dataflow
+from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed._programs import _pruning
+from jfed._reverse import updates as _updates
 from jfed.core import Tree
 
 __all__ = ["Auxiliary", "Running", "is_running", "measure", "scale", "updating", "vjp", "with_running_statistics"]
@@ -45,7 +46,8 @@ class Auxiliary(NamedTuple):
 def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """Declares a training step of your own, within which the gradient at running statistics is their update.
 
-    jfed's methods need no such declaration. A derivative through the step is its finite difference, as that of a round.
+    jfed's methods need no such declaration. The step is traced, as by `jax.jit`. A derivative through it is its finite
+    difference, as that through a round.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating
@@ -56,10 +58,14 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     2.0
     """
 
+    def checked(program: ClosedJaxpr) -> list[jax.Array]:
+        _updates.check_step(program, _measure.__name__)
+        return jaxpr_as_fun(program)()
+
     @functools.wraps(step)
     def step_fn(*args: Any, **kwargs: Any) -> Any:
         with _tracing.changed(is_in_step=True, axes_of_step=jax.sharding.get_abstract_mesh().manual_axes):
-            return step(*args, **kwargs)
+            return programs.computed_by(checked, functools.partial(step, *args, **kwargs))
 
     return cast(Step, _reverse.calling(step_fn))
 
@@ -83,7 +89,7 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     3.0
     """
     if not _tracing.now().is_in_step:
-        return output
+        return _updates.without_gradient_at(old, output)
     axes = jax.sharding.get_abstract_mesh().manual_axes
     if _tracing.now().axes_of_step not in (None, axes) and not compatibility.checks_types():
         raise ValueError(
@@ -123,6 +129,8 @@ def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree,
         change = jax.tree.map(lambda x: checkpoint_name(x, _CHANGE), change)
         # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
         return output, change, None
+    if _tracing.now().axes_of_step is not None:
+        return output, _updates.labelled(change), None
     return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
 
 

@@ -149,10 +149,19 @@ class _Effect(jax.extend.core.Effect):
 
 def was_differentiated(eqn: JaxprEqn) -> bool:
     """Whether JAX has recorded an operation while it took a derivative within the program that holds it."""
+    return _was_recorded_by("jvp", eqn)
+
+
+def was_transposed(eqn: JaxprEqn) -> bool:
+    """Whether an operation belongs to a backward pass that JAX has made within the program that holds it."""
+    return _was_recorded_by("transpose", eqn)
+
+
+def _was_recorded_by(transform: str, eqn: JaxprEqn) -> bool:
     from jax._src import source_info_util
 
     names = eqn.source_info.name_stack.stack
-    return any(isinstance(name, source_info_util.Transform) and name.name == "jvp" for name in names)
+    return any(isinstance(name, source_info_util.Transform) and name.name == transform for name in names)
 
 
 def trace_context() -> Any:

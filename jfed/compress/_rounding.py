@@ -8,7 +8,8 @@ with that array among the `rest` of each node, and between devices by `delivered
 The derivative of a node that has lost its memory is refused. `decode` sees it arrive in the node's scale. A node
 without any float gets an empty one for that, if it is made directly under a derivative. One that is made in a program
 cannot know of a later derivative, so its codes refuse it themselves: if the function that made them was traced to its
-end and left the memory unread, or if a differentiated program is compiled that uses them.
+end and left the memory unread, or if a differentiated program is compiled that uses them. Outside of rounds, whose own
+code looks into messages, it suffices that the node was taken apart.
 """
 
 import dataclasses
@@ -21,7 +22,7 @@ import jax.numpy as jnp
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
-from jfed._base import _tangents, _validate
+from jfed._base import _tangents, _tracing, _validate
 from jfed._jax import compatibility
 from jfed.compress._encoded import IF_TAKEN_APART, Encoded, is_encoded, nodes
 from jfed.core import Tree
@@ -33,9 +34,10 @@ _MEMORY = "opened rest"
 
 @dataclasses.dataclass
 class _Reading:
-    """Whether a memory has been made, and has not been read since."""
+    """What has happened to a node since it was made."""
 
-    is_due: bool = False
+    is_due: bool = False  # its memory has not been read
+    has_left: bool = False  # JAX has taken it apart, outside of a round
 
 
 class _Memory(NamedTuple):
@@ -76,7 +78,8 @@ def opened(message: Tree) -> Tree:
     def read(node: Encoded) -> Encoded:
         memory = vars(node)[_MEMORY]
         memory.reading.is_due = False
-        vars(node).pop(IF_TAKEN_APART, None)
+        if _tracing.now().is_in_step:
+            vars(node).pop(IF_TAKEN_APART, None)
         return _with_rest(node, memory.rest)
 
     return _changed(message, _remembers, read)
@@ -94,6 +97,8 @@ def closed(message: Tree) -> Tree:
         elif not _has_floats(sent):
             sent = _with_rest(sent, _refusing_codes(sent.rest, node.rest[_UNROUNDED], node.decoder.name, reading))
         reading.is_due = True
+        if not _tracing.now().is_in_step:
+            vars(sent)[IF_TAKEN_APART] = functools.partial(setattr, reading, "has_left", True)
         vars(sent)[_MEMORY] = _Memory(node.rest, jax.tree.leaves(sent.rest), reading)
         return sent
 
@@ -103,8 +108,13 @@ def closed(message: Tree) -> Tree:
 def unread(message: Tree) -> Tree:
     """The message that a link has decoded for its own state, and whose memories are due again if it passes on."""
     for node in filter(_remembers, nodes(message)):
-        vars(node)[IF_TAKEN_APART] = functools.partial(setattr, vars(node)[_MEMORY].reading, "is_due", True)
+        vars(node).setdefault(IF_TAKEN_APART, functools.partial(setattr, vars(node)[_MEMORY].reading, "is_due", True))
     return message
+
+
+def copied(message: Tree) -> Tree:
+    """The message without memories, whose arrays can be looked at without taking the original apart."""
+    return _changed(message, _remembers, dataclasses.replace)
 
 
 def mapped(function: Callable, message: Tree, **options: Any) -> Tree:
@@ -190,7 +200,7 @@ def _changed(message: Tree, is_chosen: Callable[[Encoded], bool], change: Callab
         if payload is node.payload:
             return node
         anew = dataclasses.replace(node, payload=payload)
-        vars(anew).update({name: x for name, x in vars(node).items() if name == _MEMORY})
+        vars(anew).update({name: x for name, x in vars(node).items() if name in (_MEMORY, IF_TAKEN_APART)})
         return anew
 
     return jax.tree.map(one, message, is_leaf=is_encoded) if any(map(is_chosen, nodes(message))) else message
@@ -208,7 +218,7 @@ def _refusing_codes(codes: Tree, unrounded: jax.Array, name: str, reading: _Read
     """The same codes, which a program cannot use if it differentiates the array that they were made of."""
 
     def rule(primals: tuple[list, list], tangents: tuple[list, list]) -> tuple[list, list]:
-        if reading.is_due:  # so the rule runs later than the function, as for that of a `jit`
+        if reading.is_due or reading.has_left:  # so the rule runs later than the function, as for that of a `jit`
             raise ValueError(_lost(name))
         return [_refusal.bind(x, name=name, is_used=False) for x in primals[0]], _tangents.no_tangents(primals[0])
 

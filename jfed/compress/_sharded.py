@@ -43,7 +43,7 @@ def on_any_axes[Transform: optax.GradientTransformation](transform: Transform) -
         return meshes.onto(state, meshes.of(params)) if is_placed else state
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
-        if _explicit.mesh_of((updates, state, params)) is None:
+        if _explicit.mesh_of((_rounding.copied(updates), state, params)) is None:
             return transform.update(updates, state, params, **extra_args)
         specs = functools.partial(_explicit.mirrored_specs, given=(updates, state))
         message, state = _updated(transform.update, updates, state, params, extra_args, specs)

@@ -78,8 +78,7 @@ def decode(message: Tree) -> Tree:
     """Decompresses a message to the tree of arrays that it represents; leaves that are not `Encoded` stay unchanged.
 
     Derivatives pass straight through rounding, if a message is decoded in the function that has made it. If it has
-    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused. Messages of bfloat16 and of
-    `natural` hold no float, so jfed may miss that within a `jit` which itself decodes the message before it passes.
+    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused.
 
     >>> from jfed import compress
     >>> halves = compress.top_k(0.5)
@@ -116,7 +115,7 @@ def nbytes(message: Tree) -> int:
     >>> nbytes(message)  # a bit for each number, and a scale
     104
     """
-    return _tree.nbytes(message)
+    return _tree.nbytes(_rounding.copied(message))
 
 
 @_origins.recorded

@@ -107,6 +107,32 @@ def test_codes_without_a_float_never_lose_their_derivative_in_silence(name, boun
             jax.eval_shape(derivative, X)
 
 
+@pytest.mark.parametrize("name", cases("bfloat16", further=["natural", "feedback", "after top_k"]))
+@pytest.mark.parametrize("boundary", [jax.jit, jax.checkpoint])
+@pytest.mark.parametrize("is_copied_first", [False, True])
+def test_codes_that_are_decoded_and_also_passed_on_are_refused(name, boundary, is_copied_first):
+    def both(x):
+        message = sent(WITHOUT_FLOATS[name](), x)
+        passed = jax.tree.map(jnp.copy, message) if is_copied_first else message
+        return compress.decode(message), passed
+
+    def total(x):
+        decoded, message = boundary(both)(x)
+        return jnp.sum(decoded + compress.decode(message))
+
+    with pytest.raises(ValueError, match="cannot be differentiated"):
+        jax.eval_shape(jax.grad(total), X)
+
+
+def test_counting_the_bytes_of_codes_keeps_their_derivative():
+    @jax.jit
+    def total(x):
+        message = sent(WITHOUT_FLOATS["feedback"](), x)
+        return jnp.sum(compress.decode(message)) * compress.nbytes(message)
+
+    np.testing.assert_array_equal(jax.grad(total)(X), np.full(SHAPE, 2 * X.size))
+
+
 def test_the_state_of_ef21_has_its_derivative_if_the_message_is_not_used():
     link = WITHOUT_FLOATS["ef21"]()
     known = jax.jit(lambda x: jnp.sum(link.update(x, link.init(x))[1].known))

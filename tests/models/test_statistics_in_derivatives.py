@@ -8,7 +8,7 @@ import optax
 import pytest
 from helpers.cases import cases
 
-from jfed import algorithms, data, local, mesh, models, parallel, sampling, statistics
+from jfed import algorithms, data, local, mesh, models, parallel, sampling, statistics, tree
 
 KEY, RATE = jax.random.key(0), 0.2
 X = np.random.default_rng(0).normal(2, 1, (8, 3)).astype("f")
@@ -63,7 +63,7 @@ def test_the_derivative_after_a_compiled_training_is_true_on_every_call():
 
     def both(scale):
         params = trained(scale)
-        return loss(params, X, None) + loss(params, X)
+        return loss(params, X, None) + loss(tree.with_running(params, of=jax.lax.stop_gradient(params)), X)
 
     right = jax.jit(jax.grad(lambda scale: in_flax(scale, False) + in_flax(scale, True)))(1.0)
     np.testing.assert_allclose([jax.grad(both)(1.0) for _ in range(2)], right, rtol=1e-3)
@@ -114,6 +114,96 @@ def test_a_step_that_jfed_takes_needs_no_declaration(trained):
 def test_a_step_that_is_not_declared_is_refused():
     with pytest.raises(ValueError, match=r"with @jfed\.statistics\.updating"):
         jax.eval_shape(step, FIRST, X)
+
+
+def plain_step(params, loss=loss):
+    return optax.apply_updates(params, optax.tree.scale(-RATE, jax.grad(loss)(params, X)))
+
+
+def scanned(params, x):
+    return jax.lax.map(lambda x: loss(params, x), x.reshape(2, 4, 3)).sum()
+
+
+def mapped(params, x):
+    return jax.vmap(loss, (None, 0))(params, x.reshape(2, 4, 3)).sum()
+
+
+@pytest.mark.parametrize("around", [lambda step: step, jax.jit], ids=["eager", "jit"])
+@pytest.mark.parametrize("inner", cases(loss, further=[jax.jit(loss), jax.checkpoint(loss), scanned, mapped]))
+def test_a_plain_loop_never_leaves_the_statistics_frozen(around, inner):
+    with pytest.raises(ValueError, match=r"with @jfed\.statistics\.updating"):
+        around(lambda params: plain_step(params, inner))(FIRST)
+
+
+def test_the_gradient_of_the_weights_and_forward_mode_need_no_declaration():
+    def plain(weights):
+        variables = {"params": weights, "batch_stats": FIRST["batch_stats"].value}
+        return Net().apply(variables, X, True, mutable=["batch_stats"])[0].mean()
+
+    right = jax.jit(jax.grad(plain))(FIRST["params"])
+    forward = jax.jit(jax.jacfwd(loss))(FIRST, X)
+    for found in (forward["params"], jax.jit(lambda params: jax.grad(loss)(params, X)["params"])(FIRST)):
+        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, right)
+    assert not any(x.any() for x in jax.tree.leaves(forward["batch_stats"]))
+
+
+def test_a_declared_loss_is_refused():
+    with pytest.raises(ValueError, match="not the loss"):
+        jax.eval_shape(jax.grad(statistics.updating(loss)), FIRST, X)
+
+
+def twice(params, x):
+    return loss(params, x[:4]) + loss(params, x[4:])
+
+
+def with_penalty(params, x):
+    return loss(params, x) + optax.tree.norm(params, squared=True)
+
+
+@pytest.mark.parametrize("inner", [twice, jax.jit(twice), jax.checkpoint(twice), scanned, mapped, with_penalty])
+def test_a_declared_gradient_that_would_add_to_an_update_is_refused_and_vjp_serves(inner):
+    with pytest.raises(ValueError, match=r"by jfed\.statistics\.vjp"):
+        statistics.updating(jax.grad(inner))(FIRST, X)
+    (found,) = jax.jit(statistics.updating(lambda: statistics.vjp(lambda params: inner(params, X), FIRST)[1](1.0)))()
+    mean = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).mean(0)
+    np.testing.assert_allclose(found["batch_stats"].value["BatchNorm_0"]["mean"], -mean / 2, rtol=1e-4)
+
+
+def test_a_declared_step_may_average_gradients_and_take_several_steps():
+    def averaged(params, _):
+        of_each = jax.vmap(jax.grad(loss), (None, 0))(params, X.reshape(2, 4, 3))
+        updates, _ = OPTIMIZER.update(jax.tree.map(lambda x: x.mean(0), of_each), OPTIMIZER.init(params))
+        return optax.apply_updates(params, updates), None
+
+    last = jax.eval_shape(statistics.updating(lambda: jax.lax.scan(averaged, FIRST, length=2)[0]))
+    assert jax.tree.structure(last) == jax.tree.structure(FIRST)
+
+
+@pytest.mark.parametrize("declared", cases(lambda step: step, further=[statistics.updating]))
+def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declaration(declared):
+    def up(first, last, context, client):
+        trained = client.fold(lambda params, batch: declared(step)(params, batch["x"]), first, first, batch_size=8)
+        return optax.tree.sub(first, trained)
+
+    work = local.sgd(
+        lambda params, batch, key, real=None: MODEL.apply(params, batch["x"], key, real), optax.sgd(0.0), batch_size=8
+    )
+    method = algorithms.build(work, MODEL, up=up)
+    cohort = sampling.full(steps=work.steps)(data.population({"x": X}, [8]), KEY, 0)
+    found = method.params(method.round(method.init(FIRST), cohort, KEY)[0])
+    right = statistics.updating(step)(FIRST, X)
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, right)
+
+
+def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():
+    @mesh.shard_map(mesh=mesh.make((2,), ("data",)), in_specs=(jax.P(), jax.P("data")), out_specs=jax.P())
+    @statistics.updating
+    def averaged(params, x):
+        return jax.lax.pmean(jax.grad(loss)(params, x), "data")
+
+    mean = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).mean(0)
+    found = jax.jit(averaged)(FIRST, X)["batch_stats"].value["BatchNorm_0"]["mean"]
+    np.testing.assert_allclose(found, -mean / 2, rtol=1e-4)
 
 
 def test_around_an_untyped_map_they_move_by_their_mean_or_the_step_is_refused():

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cpu, _reverse, tree
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
@@ -51,7 +51,13 @@ def entered(round_fn: Callable) -> Callable:
 
     This holds for all rounds that it calls, and `jax.grad` goes through their loops. The caller checks that it is pure.
     """
-    reversible = _reverse.calling(round_fn)
+
+    @functools.wraps(round_fn)
+    def as_step(*args: Any, **kwargs: Any) -> Any:
+        with _running.in_step():
+            return round_fn(*args, **kwargs)
+
+    reversible = _reverse.calling(as_step)
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:

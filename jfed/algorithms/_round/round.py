@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
-from jfed._base import _running, _validate
+from jfed._base import _validate
 from jfed._programs import _nan
 from jfed._training import _keys, _optimizer
 from jfed.algorithms._round import client
@@ -147,7 +147,7 @@ def _step(parts: Parts, state: FederatedState, trained: Trained, combined: Combi
     readable = trained.of_round() | {"extra": trained.shared.extra} | combined.readable
     metrics = {}
     try:
-        updates, server = _running.in_step()(parts.server.update)(combined.mean, state.server, state.params, **readable)
+        updates, server = parts.server.update(combined.mean, state.server, state.params, **readable)
         if isinstance(server, WithMetrics):
             server, numbers = server
             may_have_reports = readable.get("reports", 1) > 0
@@ -210,7 +210,7 @@ def _steps_without_uplink(parts: Parts, state: FederatedState, trained: Trained,
 
     def stepped() -> Tree:
         update = parts.side.decoded_model(trained.shared)
-        updates, _ = _running.in_step()(parts.server.update)(update, state.server, state.params, **readable)
+        updates, _ = parts.server.update(update, state.server, state.params, **readable)
         return optax.apply_updates(state.params, updates)
 
     try:

@@ -1,0 +1,117 @@
+"""Refuses the gradients at running statistics that a user's loop would mistake for their update."""
+
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+from jax.custom_derivatives import SymbolicZero
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
+from jax.interpreters import ad, batching, mlir
+
+from jfed._base import _tangents, _validate
+from jfed._jax import bodies, compatibility, passes
+from jfed._reverse import linear
+from jfed.core import Tree
+
+_UPDATE = "jfed_update_of_statistics"
+_UNDECLARED = (
+    "jax.grad: the model trains with running statistics, whose gradient is their update only in a declared step. To "
+    "train, decorate the function that takes the gradient with @jfed.statistics.updating. For a derivative, call the "
+    "model without a key, or on jfed.tree.with_running(params, of=jax.lax.stop_gradient(params))."
+)
+
+
+def without_gradient_at(statistics: Tree, output: Tree) -> Tree:
+    """Returns `output`, whose gradient at `statistics` cannot be used; forward mode and other gradients stay true."""
+    leaves, structure = jax.tree.flatten(output)
+    floats = list(map(_tangents.is_float, leaves))
+    if _validate.is_concrete(statistics) or not any(floats):
+        return output
+    passed = _passed(linear.chosen(leaves, floats), jax.tree.leaves(statistics))
+    return jax.tree.unflatten(structure, linear.replaced(leaves, floats, passed))
+
+
+def _rule(primals: tuple[list, list], tangents: tuple[list, list]) -> tuple[list, list]:
+    (values, statistics), (of_values, of_statistics) = primals, tangents
+    varies = linear.are_given(of_statistics)
+    if not any(varies):
+        return _passed(values, statistics), of_values
+
+    types = tuple(jax.typeof(x).to_tangent_aval() for x in values)
+
+    def backward(statistics: list, cotangents: list) -> list:
+        return [*_dense(cotangents, types), *(_unusable.bind(jnp.zeros_like(x)) for x in statistics)]
+
+    rule = linear.Linear(lambda _, given: given[: len(types)], backward, sum(varies), types, frozenset())
+    given = [*_dense(of_values, types), *linear.chosen(of_statistics, varies)]
+    return _passed(values, statistics), linear.applied(rule, linear.chosen(statistics, varies), given)
+
+
+def _dense(arrays: Sequence, types: Sequence) -> list[jax.Array]:
+    pairs = zip(arrays, types, strict=True)
+    return [ad.zeros_like_aval(aval) if x is None or isinstance(x, SymbolicZero) else x for x, aval in pairs]
+
+
+def _refuse(*_: Any) -> NoReturn:
+    raise ValueError(_UNDECLARED)
+
+
+_passed = _tangents.with_rule(_rule)
+
+# It is refused when it is run or compiled, so a program may trace such a gradient, or read only that of the weights.
+_unusable = Primitive("jfed_undeclared_update")
+_unusable.def_impl(_refuse)
+_unusable.def_abstract_eval(lambda x: x)
+mlir.register_lowering(_unusable, _refuse)
+batching.defvectorized(_unusable)
+
+
+def labelled(update: Tree) -> Tree:
+    """The update of one pass, which `check_step` then follows through the backward pass."""
+    return jax.tree.map(lambda x: checkpoint_name(x, _UPDATE), update)
+
+
+def check_step(program: ClosedJaxpr, measure: str) -> None:
+    """Refuses a step that calls the `custom_vjp` named `measure` but takes no gradient, or that adds to an update."""
+    backward = {id(eqn) for eqn in _backward_operations(program.jaxpr)}
+    if not backward and any(call.name == measure for call in bodies.find(program.jaxpr, bodies.CustomVjp)):
+        raise ValueError(
+            "statistics.updating: the step runs a model in training, but takes no gradient, so the running statistics "
+            "would not change. Decorate the function that calls jax.grad, not the loss."
+        )
+    passes.propagate(program, [], _Updates(backward))
+
+
+def _backward_operations(jaxpr: Jaxpr) -> list[JaxprEqn]:
+    found = []
+    for eqn in jaxpr.eqns:
+        if compatibility.was_transposed(eqn):
+            found += [eqn, *(inner for body in bodies.inner(eqn) for inner in bodies.equations(body))]
+        else:
+            found += [inner for body in bodies.inner(eqn) for inner in _backward_operations(body)]
+    return found
+
+
+class _Updates(passes.Analysis[bool]):
+    """Whether an array of a backward pass holds an update of running statistics."""
+
+    def __init__(self, backward: set[int]):
+        self._backward = backward
+
+    def constant(self, array: Any) -> bool:
+        return False
+
+    def join(self, first: bool, second: bool) -> bool:
+        return first or second
+
+    def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
+        is_label = eqn.primitive.name == "name" and eqn.params["name"] == _UPDATE
+        reads_update = any(operands) and id(eqn) in self._backward
+        if reads_update and eqn.primitive.name in ("add_any", "reduce_sum"):
+            raise ValueError(
+                "statistics.updating: the loss runs a layer several times or has a penalty on its running statistics, "
+                "and jax.grad would add all that to their update. Take the gradient by jfed.statistics.vjp."
+            )
+        return [is_label or reads_update] * len(eqn.outvars)
