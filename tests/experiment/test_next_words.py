@@ -33,7 +33,7 @@ def test_the_bigram_needs_words():
 
 
 @pytest.mark.slow
-def test_a_folder_resumes_with_its_texts_cut_as_they_were(tmp_path):
+def test_a_folder_resumes_only_with_its_texts_cut_as_they_were(tmp_path):
     posts = [{"who": str(i % 2), "post": "我们今天去学校。"} for i in range(10)]
     (tmp_path / "posts.jsonl").write_text("\n".join(map(json.dumps, posts)))
 
@@ -45,5 +45,6 @@ def test_a_folder_resumes_with_its_texts_cut_as_they_were(tmp_path):
 
     assert vocabulary("new", rounds=1) == vocabulary("new", rounds=2) == 7
     assert vocabulary("old", rounds=1, characters=False) == 1
-    (tmp_path / "old" / "words.json").unlink()  # as release 0.6 leaves it
-    assert vocabulary("old", rounds=2) == vocabulary("old", rounds=3) == 1
+    with pytest.raises(ValueError, match="vocabulary_size was 3, is 9"):
+        vocabulary("old", rounds=2)
+    assert vocabulary("old", rounds=2, characters=False) == 1
