@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jfed._distributed import _transport
+from jfed._distributed import _members, _transport
 
 KEY = b"a key of the tests"
 
@@ -22,7 +22,7 @@ class Server:
     def __init__(self, admit=lambda hello, lines: "", **options):
         door, self.told = socket.create_server(("127.0.0.1", 0)), []
         self.address = door.getsockname()
-        self.members = _transport.Members(door, KEY, admit=admit, tell=self.told.append, **options)
+        self.members = _members.Members(door, KEY, admit=admit, tell=self.told.append, **options)
 
     def __enter__(self):
         return self
@@ -76,7 +76,7 @@ def test_a_member_joins_answers_every_request_and_leaves_with_its_number():
 
 
 def test_an_answer_that_the_end_overtakes_is_not_sent(monkeypatch):
-    monkeypatch.setattr(_transport, "_GOODBYE", 0.05)  # the member is still at work, and cannot leave
+    monkeypatch.setattr(_transport, "GOODBYE", 0.05)  # the member is still at work, and cannot leave
     calls = []
     with Server() as server, server.join() as end:
 

@@ -18,7 +18,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import answer_challenge, deliver_challenge, wait
 from typing import Any, NamedTuple
@@ -28,7 +28,7 @@ import numpy as np
 from jfed._distributed import _tls
 from jfed._distributed._frames import Frames, Nonsense
 
-HELLO, REQUEST, ANSWER, REFUSED, DONE, _ALIVE, COMPILES, TAKEN, _ENCRYPTS = (bytes([i]) for i in range(9))
+HELLO, REQUEST, ANSWER, REFUSED, DONE, ALIVE, COMPILES, TAKEN, ENCRYPTS = (bytes([i]) for i in range(9))
 LOST = (EOFError, OSError)
 """Errors of reading and writing: the other process is gone, silent for too long, or uses another protocol."""
 
@@ -37,19 +37,15 @@ Parts = list[bytes | memoryview]
 
 _HEADER = struct.Struct("<cxxxId")  # kind, number, value
 _LENGTH = struct.Struct("<I")
-_HANDSHAKE = 10.0  # seconds
+HANDSHAKE = 10.0  # seconds
 _UNREAD = 2**20  # bytes that are thrown away at once
-_ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without a certificate's TLS
-_TAKEN = (
-    "another process is connected with the same number or name, and the server goes on with that one. Give each "
-    "process its own number or name, or stop the earlier process first."
-)
-_UNENCRYPTED = "its version of jfed sends messages without encryption. Install the server's version on that machine."
-_BOTH_TLS = "Give tls= on both sides, with certificates that the other side trusts."
+ONLY_TLS = b"only TLS"  # sent in place of a challenge to a member that waits for one without a certificate's TLS
+UNENCRYPTED = "its version of jfed sends messages without encryption. Install the server's version on that machine."
+BOTH_TLS = "Give tls= on both sides, with certificates that the other side trusts."
 _CREDENTIAL = (
     "A server with authority= also needs a node's credential= to be a valid certificate signed by that authority."
 )
-_GOODBYE = 5.0  # seconds that members have to close their connections
+GOODBYE = 5.0  # seconds that members have to close their connections
 _BEAT = 0.5  # seconds between messages of a member that compiles
 _PROBES = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 6}
 """Seconds, and a count, by which systems notice that the other machine is gone; each knows some of these."""
@@ -115,7 +111,7 @@ class Line(Frames):
     def is_asked_for_tls(self) -> bool:
         """Waits for the server's first message, and leaves it unread."""
         with self._plug() as plug:
-            return plug.recv(_LENGTH.size + len(_ONLY_TLS), socket.MSG_PEEK).endswith(_ONLY_TLS)
+            return plug.recv(_LENGTH.size + len(ONLY_TLS), socket.MSG_PEEK).endswith(ONLY_TLS)
 
     def post(self, kind: bytes, number: int = 0, value: float = 0.0, payload: bytes | Parts = b"") -> None:
         """Sends a message; raises one of `LOST`."""
@@ -126,11 +122,11 @@ class Line(Frames):
 
     def give_up(self, number: int) -> None:
         """Tells a member that its answer to this request, above 0, will not count; it is still to be sent."""
-        self.post(_ALIVE, number)
+        self.post(ALIVE, number)
 
     def receive(self) -> Message:
         """Waits for a message; raises one of `LOST`."""
-        while (message := self._next()).kind == _ALIVE:
+        while (message := self._next()).kind == ALIVE:
             pass
         return message
 
@@ -143,7 +139,7 @@ class Line(Frames):
         while message.kind == REQUEST:
             reply = answer(message)
             while self.poll():
-                if (end := self._next()).kind != _ALIVE:
+                if (end := self._next()).kind != ALIVE:
                     return end
             self.post(ANSWER, *reply)
             message = self.receive()
@@ -159,7 +155,7 @@ class Line(Frames):
                     plug.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENCE)
                 if not plug.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
                     return True
-            self.send_bytes(_HEADER.pack(_ALIVE, 0, 0.0))
+            self.send_bytes(_HEADER.pack(ALIVE, 0, 0.0))
         except (*LOST, TypeError):  # closed meanwhile
             return True
         finally:
@@ -168,7 +164,7 @@ class Line(Frames):
 
     def linger(self) -> None:
         """Reads until the other process leaves: to close a socket with unread bytes would lose the last ones sent."""
-        deadline = time.monotonic() + _GOODBYE
+        deadline = time.monotonic() + GOODBYE
         with contextlib.suppress(*LOST):
             while wait([self], max(deadline - time.monotonic(), 0.0)) and time.monotonic() < deadline:
                 self._read_socket(_UNREAD)
@@ -197,7 +193,7 @@ class Line(Frames):
         if len(data) < _HEADER.size:
             raise Nonsense("a message without a header")
         kind, number, value = _HEADER.unpack_from(data)
-        if kind == _ALIVE and number:
+        if kind == ALIVE and number:
             self.too_late(number)
         if kind == ANSWER:
             if not self.unanswered:
@@ -245,7 +241,7 @@ def join(
                 answer_challenge(line, authkey)
                 deliver_challenge(line, authkey)
                 if tls is None:
-                    line.post(_ENCRYPTS)
+                    line.post(ENCRYPTS)
                     line.encrypt(_tls.of_key(authkey, is_server=False), address[0])
                 line.post(HELLO, *hello)
                 failed.pop_all()
@@ -261,7 +257,7 @@ def join(
                 "subjectAltName."
             ) from None
         except ssl.SSLError as error:
-            cure = "Install the same version of jfed on both sides." if tls is None else f"{_BOTH_TLS} {_CREDENTIAL}"
+            cure = "Install the same version of jfed on both sides." if tls is None else f"{BOTH_TLS} {_CREDENTIAL}"
             raise ConnectionError(f"{where}: TLS has failed ({error.reason}). {cure}") from None
         except LOST as error:
             may_return = isinstance(error, ConnectionError | EOFError) or getattr(error, "errno", 0) in _AWAY
@@ -270,173 +266,6 @@ def join(
                 raise ConnectionError(f"{where}: no server answers there ({error}). {cure}.") from None
             time.sleep(0.05)
     raise ConnectionError(f"{where}: {refusal}")
-
-
-class Members:
-    """The processes that have joined a server, by number. They may leave and join again at any time.
-
-    Attributes:
-      lines: the connection of each member.
-      changed: a condition, notified whenever one joins, and the lock of `lines`.
-      beat: seconds between signs of life.
-    """
-
-    def __init__(
-        self,
-        door: socket.socket,
-        authkey: bytes,
-        *,
-        admit: Callable[[Message, Mapping[int, Line]], str],
-        tell: Callable[[str], None],
-        patience: float = _HANDSHAKE,
-        beat: float = 0.0,
-        tls: ssl.SSLContext | None = None,
-        identify: Callable[[int, str | None], str] = lambda number, name: "",
-    ):
-        """Starts to accept members at a listening socket.
-
-        `admit` is `(hello, lines) -> reason` to refuse a member, or "". While a member lives, any other process with
-        its number gets a message of the kind `TAKEN`.
-        `tell` is called with a line of text about each process that was turned away. `patience` is that of `Line`.
-        `beat` is the number of seconds between signs of life, for members that wait for long with little patience.
-        `tls` has the server's certificate. `identify` is `(number, common name of its certificate) -> reason`,
-        like `admit` and before it.
-        """
-        self.lines: dict[int, Line] = {}
-        self.changed = threading.Condition()
-        self.beat, self._authkey, self._admit, self._tell, self._patience = beat, authkey, admit, tell, patience
-        self._door: socket.socket | None = door
-        self._over, self._tls, self._identify = threading.Event(), tls, identify
-        door.settimeout(0.5)  # so that the thread notices the end on any system
-        self._accepting = threading.Thread(target=self._accept, args=(door,), daemon=True)
-        self._accepting.start()
-        if beat:
-            threading.Thread(target=self._reassure, daemon=True).start()
-
-    def wait_for(self, count: int, timeout: float) -> bool:
-        """Waits until so many members are connected; False if that takes too long."""
-        with self.changed:
-            return self.changed.wait_for(lambda: len(self.lines) >= count, timeout)
-
-    def drop(self, number: int, line: Line) -> None:
-        """Closes the connection of a member that is lost; it may have joined again by another."""
-        with self.changed:
-            if self.lines.get(number) is line:
-                del self.lines[number]
-        line.close()
-
-    def shut(self) -> None:
-        """Lets no other process join."""
-        with self.changed:
-            door, self._door = self._door, None
-        if door is not None:
-            with contextlib.suppress(OSError):
-                door.shutdown(socket.SHUT_RDWR)  # wakes the thread, on Linux
-            self._accepting.join()
-            door.close()
-
-    def dismiss(self, numbers: Mapping[int, int] | None = None) -> None:
-        """Tells all members that the work has ended, with a number for each, and closes their connections.
-
-        Their remaining messages are read until they disconnect: to close a socket with unread bytes resets it, and the
-        member might lose the last message.
-        """
-        self.shut()
-        for member, line in self.lines.items():
-            with contextlib.suppress(*LOST):
-                line.be_patient(1.0)
-                line.post(DONE, (numbers or {}).get(member, 0))
-        left, deadline = list(self.lines.values()), time.monotonic() + _GOODBYE
-        while left and (seconds := deadline - time.monotonic()) > 0:
-            for line in set(left) & set(wait(left, seconds)):
-                try:
-                    line.recv_bytes()
-                except LOST:
-                    left.remove(line)
-        self.close()
-
-    def close(self) -> None:
-        """Closes all connections."""
-        self.shut()
-        self._over.set()
-        with self.changed:
-            lines, self.lines = self.lines, {}
-        for line in lines.values():
-            line.close()
-
-    def _accept(self, door: socket.socket) -> None:
-        while self._door is not None:
-            with contextlib.suppress(OSError):
-                # A thread for each, so that none waits for a stranger that sends nothing.
-                threading.Thread(target=self._let_in, args=(door.accept()[0],), daemon=True).start()
-
-    def _let_in(self, plug: socket.socket) -> None:
-        """Makes a member of a process, or tells both sides why not."""
-        with contextlib.ExitStack() as refused:
-            line = refused.enter_context(Line(plug, _HANDSHAKE))
-            try:
-                if not self._is_secured(line):
-                    return
-                hello = line.receive()
-                if hello.kind != HELLO:
-                    raise OSError("no greeting")
-                why = self._identify(hello.number, line.certified_name())
-                if not why and (old := self.lines.get(hello.number)) is not None and old.is_gone():
-                    self.drop(hello.number, old)
-                with self.changed:
-                    if self._door is None:
-                        return
-                    old = None if why else self.lines.get(hello.number)
-                    if old is None and not (why := why or self._admit(hello, self.lines)):
-                        line.be_patient(self._patience)
-                        self.lines[hello.number] = line
-                        refused.pop_all()
-                        self.changed.notify_all()
-                        return
-                line.post(REFUSED if old is None else TAKEN, payload=(why or _TAKEN).encode())
-                if old is None or not old.has_rival:
-                    self._tell(f"process {hello.number} was turned away: {why or _TAKEN}")
-                if old is not None:
-                    old.has_rival = True
-            except AuthenticationError:
-                self._tell(
-                    "a process with another authkey was turned away. Give that process the same authkey as the server."
-                )
-            except ssl.SSLError as error:
-                reason = getattr(error, "verify_message", None) or error.reason
-                self._tell(f"a connection was turned away, since TLS has failed ({reason}). {_BOTH_TLS}")
-                line.linger()
-            except LOST:
-                self._tell(
-                    "the server ignored a connection that broke off, or did not follow the protocol of this version of "
-                    "jfed. If that was one of your processes, look for the cause in its log."
-                )
-
-    def _is_secured(self, line: Line) -> bool:
-        """Checks the key of a process and starts TLS; False if the process does not encrypt as this server does."""
-        if self._tls is not None:
-            if not line.poll(_HANDSHAKE):
-                self._tell(f"a process without tls= was turned away. {_BOTH_TLS}")
-                line.send_bytes(_ONLY_TLS)
-                return False
-            line.encrypt(self._tls)
-        deliver_challenge(line, self._authkey)
-        answer_challenge(line, self._authkey)
-        if self._tls is None:
-            if line.receive().kind != _ENCRYPTS:
-                self._tell(f"a process was turned away: {_UNENCRYPTED}")
-                line.post(REFUSED, payload=_UNENCRYPTED.encode())
-                return False
-            line.encrypt(_tls.of_key(self._authkey, is_server=True))
-        return True
-
-    def _reassure(self) -> None:
-        while not self._over.wait(self.beat):
-            with self.changed:
-                lines = list(self.lines.values())
-            for line in lines:
-                with contextlib.suppress(*LOST, TypeError):  # lost, as the server notices when it reads, or just closed
-                    line.post(_ALIVE)
 
 
 def check_key(where: str, authkey: bytes, least: int) -> None:

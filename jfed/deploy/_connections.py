@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 
-from jfed._distributed import _transport
+from jfed._distributed import _members, _transport
 from jfed.deploy import _wire
 from jfed.deploy._asking import listed
 from jfed.deploy._request import Request
@@ -49,7 +49,7 @@ class Processes:
         self._rows, self._say = dict[int, int](), _wire.Teller()
         self._has_trained = set[int]()  # the nodes that have answered a request of a round
         self.names, self._checks_names = None if names is None else list(names), checks_names
-        self._members = _transport.Members(
+        self._members = _members.Members(
             door, authkey, admit=self._admit, tell=self._say, tls=tls, identify=self._identify
         )
 

@@ -46,7 +46,7 @@ from jfed.experiment.plan import _accumulation, _goal, _local_only, _planning, _
 from jfed.experiment.plan._design import Design
 from jfed.experiment.training import _checks, _debugging, _dry_run, _jobs, _registering, _running, _tasks, _verdict
 from jfed.experiment.training._beginning import in_folder
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._resuming import Goal
 from jfed.report import _doubts
 from jfed.run.client_state import parsed
 

@@ -36,8 +36,8 @@ from jfed.experiment.cell import Made
 from jfed.experiment.folder import _folder
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.training import _stopping
+from jfed.report import _config
 from jfed.report._cells import Plan, final_summary, key_of, seed_folder
-from jfed.report._folder import _plain
 from jfed.report._orders import order_of
 
 if TYPE_CHECKING:  # the readers load on first use
@@ -207,7 +207,7 @@ def _write_model(folder: Path, params: Tree, blueprint: Blueprint, rules: "Rules
     """Writes the folder of one model, for `jfed predict` and `start_from`; `rules.classes` names its logits."""
     folder.mkdir(parents=True, exist_ok=True)
     write_blueprint(folder, blueprint)
-    _files.write(folder / encoding.RULES, json.dumps(_plain(rules, "rules"), allow_nan=False))
+    _files.write(folder / encoding.RULES, json.dumps(_config.plain(rules, "rules"), allow_nan=False))
     with _writing(folder / FILE) as add:
         add(_GLOBAL, params)
 

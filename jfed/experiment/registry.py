@@ -8,7 +8,6 @@ import functools
 import inspect
 import math
 import re
-import runpy
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -42,6 +41,7 @@ from jfed.experiment import (
     _dp_fedavg,
     _online_baselines,
     _optimizers,
+    _own_objects,
     _servers,
     _spelling,
     _strategies,
@@ -202,7 +202,7 @@ def found(kind: str, text: str) -> Found:
     spelled = _spelling.name_of(text)
     name, pairs = spelled.function, spelled.arguments
     if spelled.file:
-        defined = _defined(_spelling.located(spelled.file))
+        defined = _own_objects.defined(_spelling.located(spelled.file))
         if name not in defined:
             own = [one for one, x in defined.items() if getattr(x, "__module__", None) == _USERS_MODULE]
             raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(name, own or defined)}")
@@ -219,37 +219,6 @@ def found(kind: str, text: str) -> Found:
             f"is for. {_ONE_VALUE}"
         )
     return Found(function, unnamed, named)
-
-
-def object_in(kind: str, text: str) -> Any:
-    """What a text such as `"mine.py:dataset"` names in a user's file, which need not be a function."""
-    spelled = _spelling.name_of(text)
-    objects = _objects(_spelling.located(spelled.file))
-    if spelled.function not in objects:
-        own = [name for name, x in objects.items() if not inspect.ismodule(x)]
-        raise ValueError(f"compare: there is no {kind} {text!r}; {_by_name.hint(spelled.function, own)}")
-    if spelled.arguments and not callable(objects[spelled.function]):
-        raise ValueError(
-            f"compare({kind}={text!r}): {spelled.function} is not a function, so it cannot take arguments. Remove the "
-            "arguments after its name."
-        )
-    return objects[spelled.function]
-
-
-def in_file(text: str) -> Callable | None:
-    """The function that a text such as `"mine.py:ours:mu=1"` names in a user's file; None if it names none."""
-    return next(iter(in_files(text)), None)
-
-
-def parts_of(text: str) -> list[str]:
-    """The names that a text joins by +, as "nnm+median" does."""
-    return _spelling.parts_of(text)
-
-
-def in_files(text: str) -> list[Callable]:
-    """The functions of users' files that a text such as `"top_k:0.1+mine.py:ours"` names, as far as they exist."""
-    places = [(_spelling.located(name.file), name.function) for name in _spelling.own_names(text)]
-    return list(filter(None, (_defined(file).get(function) for file, function in places if file.is_file())))
 
 
 def made(kind: str, given: str | Callable, supplied: Values, read: Callable[[Values], Values] = dict) -> Any:
@@ -565,19 +534,3 @@ def _with_names(given: Any, unnamed: list, names: list[str], named: Values) -> V
     if twice := named.keys() & names[: len(unnamed)]:
         raise ValueError(f"compare: {given!r} has two values for {min(twice)}. {_ONE_VALUE}")
     return dict(zip(names, unnamed, strict=False)) | named
-
-
-def _defined(path: Path) -> dict[str, Callable]:
-    """The functions and classes of a user's file."""
-    return {name: x for name, x in _objects(path).items() if callable(x)}
-
-
-def _objects(path: Path) -> Values:
-    """Runs a user's file, which may import its neighbours, and returns all that it names."""
-    if not path.is_file():
-        raise ValueError(
-            f"compare: there is no file {path}. Give its path, absolute or relative to the current folder."
-        )
-    if str(path.parent) not in sys.path:
-        sys.path.append(str(path.parent))
-    return {name: x for name, x in runpy.run_path(str(path)).items() if not name.startswith("__")}

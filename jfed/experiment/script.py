@@ -32,7 +32,8 @@ from jfed.experiment.comparing import compare as _compare
 from jfed.experiment.folder import _config, _single_seed, _stored_options
 from jfed.experiment.training import _registering
 from jfed.report import _doubts, _trackers
-from jfed.report._folder import _plain, of_seeds
+from jfed.report._config import plain as plain_json
+from jfed.report._folder import of_seeds
 
 _FOLDERS: list[Path] = []  # of the experiments that this process writes, for the last line of `cli`
 
@@ -375,7 +376,7 @@ def _save_options(whole: report.Run, out: Path | None) -> None:
     values = {k: v for k, v in dataclasses.asdict(options).items() if k not in ("out", "resume", *_tracked(options))}
     if "config" not in values:
         with contextlib.suppress(OSError):  # the folder of a finished run may be read-only
-            _config.write(whole.folder, [_plain(values, "options", nonfinite=str)])
+            _config.write(whole.folder, [plain_json(values, "options", nonfinite=str)])
 
 
 def _tracked(options: Options) -> dict[str, Any]:

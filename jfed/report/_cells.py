@@ -13,8 +13,8 @@ import numpy as np
 from jfed._host import _display
 from jfed._host._terminal import table
 from jfed._storage import _files
-from jfed.report import _stored_costs
-from jfed.report._folder import _flat, rows
+from jfed.report import _config, _stored_costs
+from jfed.report._folder import rows
 from jfed.report._numbers import diverged_from, spread
 
 _Row = dict[str, Any]
@@ -211,7 +211,7 @@ def read_cell(plan: Plan) -> Cell | None:
     if not seeds:
         return None
     curves = _curves(_aligned([seed.rows for seed in seeds]))
-    ends = [_flat({n: x for n, x in seed.summary.items() if n not in ("diverged", "picked")}) for seed in seeds]
+    ends = [_config.flat({n: x for n, x in seed.summary.items() if n not in ("diverged", "picked")}) for seed in seeds]
     for name, value in (item for end in ends for item in end.items()):
         if name not in curves and isinstance(value, int | float | None):
             curves[name] = np.array([[end.get(name)] for end in ends], float)

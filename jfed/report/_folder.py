@@ -8,26 +8,18 @@ except checkpoints, to which each process writes its part.
 """
 
 import dataclasses
-import enum
 import errno
 import json
-import math
 import os
-import platform
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import jax
-import numpy as np
-
 from jfed._distributed import _processes
-from jfed._host import _machine
 from jfed._storage import _files, _formats
-from jfed.report import _doubts, _trackers
+from jfed.report import _config, _doubts, _trackers
 
 STAGE = ".copying"  # the folder in which the copies of files are made
 _OF_ALL_SEEDS = (  # files and folders
@@ -104,7 +96,7 @@ def open_run(
         if it cannot be written; or if the tracker is not installed. Files in the folder are not changed.
     """
     folder = _files.stored(folder).absolute()
-    config = _plain(config, "config", nonfinite=str)
+    config = _config.plain(config, "config", nonfinite=str)
     writer = _processes.index() == 0 if writer is None else writer
     run = Run(folder, config, writer, track)
     if track == "tensorboard":
@@ -118,7 +110,7 @@ def open_run(
     _trackers.close(folder)  # an interrupted run in a notebook leaves it open
     try:
         if (folder / "config.json").exists():
-            _check_same_run(folder, config, resume)
+            _config.check_same_run(folder, config, resume)
         else:
             start(folder, config)
         if not run.finished:  # the folder of a finished run may be read-only
@@ -142,7 +134,7 @@ def start(folder: Path, config: dict[str, Any], **more: Any) -> None:
             "Choose another folder (--out on the command line)."
         )
     folder.mkdir(parents=True, exist_ok=True)
-    content: dict[str, Any] = {"config": config, "environment": _environment(), "format": _formats.RUN}
+    content: dict[str, Any] = {"config": config, "environment": _config.environment(), "format": _formats.RUN}
     content |= {"partitions": _formats.PARTITIONS, "defaults": _formats.DEFAULTS}
     _files.write(folder / "config.json", json.dumps(content | more, indent=2))
 
@@ -216,7 +208,7 @@ def log(run: Run, row: Mapping[str, Any]) -> None:
     The row needs the rounds completed under "round". In a bucket, rows are sent every few seconds, and before any
     checkpoint.
     """
-    row = _plain(row, "row")
+    row = _config.plain(row, "row")
     if isinstance(row.get("round"), bool) or not isinstance(row.get("round"), int):
         raise ValueError(
             f"log(row={row}): each row needs a whole number under 'round'. Add the number of completed rounds to the "
@@ -267,7 +259,7 @@ def finish(run: Run, summary: Mapping[str, Any], *, show: bool = True) -> dict[s
     Returns:
       The summary in the types of JSON, in every process.
     """
-    plain: dict[str, Any] = _plain(summary, "summary")
+    plain: dict[str, Any] = _config.plain(summary, "summary")
     if run.writer:
         doubts = _doubts.lines(_doubts.warnings_of(run.folder))
         stored = plain | ({_doubts.IN_SUMMARY: doubts} if doubts else {})
@@ -290,7 +282,7 @@ def save(run: Run, **values: Any) -> None:
             "the value under another name."
         )
     for name, value in values.items() if run.writer else ():
-        _files.write(run.folder / f"{name}.json", json.dumps(_plain(value, name), allow_nan=False))
+        _files.write(run.folder / f"{name}.json", json.dumps(_config.plain(value, name), allow_nan=False))
 
 
 def tensorboard(folder: str | os.PathLike) -> Callable[[Mapping[str, Any]], None]:
@@ -308,99 +300,6 @@ def tensorboard(folder: str | os.PathLike) -> Callable[[Mapping[str, Any]], None
 
 def _tracker(run: Run, name: str) -> _trackers.Tracker:
     return _trackers.of_folder(name, run.folder, run.config, lambda: rows(run.folder))
-
-
-def _check_same_run(folder: Path, config: dict[str, Any], resume: bool) -> None:
-    """Raises a `ValueError` unless the run in `folder` may be resumed with `config`."""
-    if not resume:
-        raise ValueError(
-            f"{folder}: this folder holds a run already. Continue it with resume=True (--resume on the "
-            "command line), or choose another folder for a new run."
-        )
-    _formats.check_file(folder / "config.json", _formats.RUN)
-    try:
-        held = _flat(_files.read_json(folder / "config.json")["config"])
-    except _files.MISFIT as error:
-        raise ValueError(
-            f"{folder}: config.json is damaged, so the run cannot be resumed. Restore the file from a "
-            "backup, or start a new run in another folder."
-        ) from error
-    given = _flat(config)
-    names = [name for name in {**held, **given} if held.get(name, "absent") != given.get(name, "absent")]
-    if names:
-        changes = ", ".join(f"{n} was {held.get(n, 'absent')!r}, is {given.get(n, 'absent')!r}" for n in names)
-        raise ValueError(
-            f"{folder}: the run in this folder began with another config ({changes}). Use the original "
-            "options to resume it, or start a new run in another folder."
-        )
-
-
-def _flat(config: dict[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flattens nested settings to dotted names."""
-    flat: dict[str, Any] = {}
-    for name, value in config.items():
-        nested = isinstance(value, dict) and value
-        flat |= _flat(value, f"{prefix}{name}.") if nested else {prefix + name: value}
-    return flat
-
-
-def _environment() -> dict[str, Any]:
-    """Lists the versions and devices on which a result may depend, besides the config."""
-    return {
-        "jfed": _machine.version(),
-        "jax": jax.__version__,
-        "python": platform.python_version(),
-        "platform": jax.default_backend() if _machine.on_accelerator() else "cpu",
-        "device": _machine.device().device_kind,
-        "devices": _processes.device_count(),
-        "processes": _processes.count(),
-        "command": _command(),
-    }
-
-
-def _command() -> str | None:
-    """The command that repeats this run in a new folder, without secrets; None in a notebook or another program."""
-    _, *given = sys.orig_argv
-    is_script = bool(given) and given[0].endswith(".py")
-    if not is_script and given[:2] != ["-m", "jfed"]:
-        return None
-    kept = [
-        word
-        for before, word in zip([""] + given, given, strict=False)
-        if word not in ("--resume", "--out") and before != "--out" and not word.startswith("--out=")
-    ]
-    secret = re.compile(r"--[\w-]*(token|key|secret|password)[\w-]*", re.IGNORECASE)
-    for i, word in enumerate(kept):
-        if i and secret.fullmatch(kept[i - 1]) and not word.startswith("--") and word not in ("true", "false"):
-            kept[i] = "..."
-        elif secret.fullmatch(word.partition("=")[0]) and "=" in word:
-            kept[i] = f"{word.partition('=')[0]}=..."
-    return shlex.join(["python", *kept])
-
-
-def _plain(value: Any, name: str, nonfinite: Callable[[float], Any] = lambda _: None) -> Any:
-    """Converts `value` to strict JSON, without numpy, JAX, tuples and NaN; `name` is used in errors."""
-    if isinstance(value, enum.Enum):
-        return value.name
-    if value is None or isinstance(value, str | bool | int):
-        return value
-    if isinstance(value, float):
-        return value if math.isfinite(value) else nonfinite(value)
-    if isinstance(value, os.PathLike):
-        return str(value) if _files.is_url(value) else os.fspath(value)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    if isinstance(value, tuple) and hasattr(value, "_asdict"):
-        value = value._asdict() | getattr(value, "_beside_fields", {})  # a released tuple cannot gain a field
-    if isinstance(value, Mapping):
-        return {str(key): _plain(item, f"{name}[{key!r}]", nonfinite) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(item, f"{name}[{i}]", nonfinite) for i, item in enumerate(value)]
-    if isinstance(value, jax.Array | np.ndarray | np.generic) and np.asarray(value).dtype.kind != "O":
-        return _plain(np.asarray(value).tolist(), name, nonfinite)
-    raise ValueError(
-        f"{name}={value!r}: a {type(value).__name__} cannot be saved as JSON. Give numbers, strings, lists or dicts."
-    )
 
 
 def _lines(folder: Path) -> list[tuple[str, dict[str, Any]]]:

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jfed._storage import _files, _formats
-from jfed.report import _doubts, _figures
+from jfed.report import _config, _doubts, _figures
 from jfed.report._attacks import by_defence
 from jfed.report._cells import Cell, Plan, folders_of, key_of, until_divergence
-from jfed.report._folder import _flat, is_copy, rows, seed_folders
+from jfed.report._folder import is_copy, rows, seed_folders
 from jfed.report._tested import BY_CLIENT, examples_of_clients
 from jfed.report.comparison import Comparison, read_comparison
 
@@ -122,7 +122,7 @@ def _folder(path: Path) -> Folder:
     _formats.check_file(path / "config.json", _formats.RUN)
     try:
         held, summary = _files.read_json(path / "config.json"), _summary(path)
-        config, environment = _flat(held["config"]), dict(held.get("environment", {}))
+        config, environment = _config.flat(held["config"]), dict(held.get("environment", {}))
     except (FileNotFoundError, NotADirectoryError):
         raise ValueError(
             f"report {path}: this path holds no run; give the folder that an experiment or comparison wrote (its "

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from jfed import deploy
-from jfed._distributed import _frames, _tls, _transport
+from jfed._distributed import _frames, _members, _tls, _transport
 
 pytest.importorskip("cryptography")
 from deploy import certificates  # noqa: E402
@@ -56,7 +56,7 @@ def test_a_node_with_only_a_key_encrypts_to_no_server_without_that_key(has_certi
     context = _tls.of_server("", certificates.make(tmp_path)) if has_certificate else of_key(b"other", is_server=True)
     monkeypatch.setattr(_tls, "of_key", lambda key, is_server: context if is_server else of_key(key, is_server=False))
     door = socket.create_server(("127.0.0.1", 0))
-    members = _transport.Members(door, KEY, admit=lambda *_: "it has got in", tell=print)
+    members = _members.Members(door, KEY, admit=lambda *_: "it has got in", tell=print)
     with contextlib.closing(members), pytest.raises(ValueError, match="certificate is refused|TLS has failed"):
         deploy.run_node(echo(0), door.getsockname(), authkey=KEY, timeout=10)
 
@@ -66,7 +66,7 @@ def test_the_certificate_of_a_node_does_not_pass_as_the_servers(has_credential, 
     authority = certificates.make(tmp_path, "authority")
     bern, oslo = (certificates.make(tmp_path, name, authority=authority) for name in ("bern", "oslo"))
     door = socket.create_server(("127.0.0.1", 0))  # whose address all three have
-    members = _transport.Members(door, KEY, admit=lambda *_: "it has got in", tell=print, tls=_tls.of_server("", oslo))
+    members = _members.Members(door, KEY, admit=lambda *_: "it has got in", tell=print, tls=_tls.of_server("", oslo))
     options = {"authkey": KEY, "tls": authority[0], "credential": bern if has_credential else None}
     with contextlib.closing(members):
         for declared, words in ((None, "common name 'oslo', and not 'server'"), ("oslo", "it has got in")):
@@ -81,7 +81,7 @@ def test_a_wrong_certificate_or_key_is_refused_and_the_run_goes_on(tmp_path, cap
             deploy.run_node(echo(1), nodes.address, authkey=KEY, tls=other[0])
         with pytest.raises(ValueError, match="has another authkey"):
             deploy.run_node(echo(1), nodes.address, authkey=b"another key of the tests", tls=files[0])
-        monkeypatch.setattr(_transport, "_HANDSHAKE", 0.1)
+        monkeypatch.setattr(_transport, "HANDSHAKE", 0.1)
         with pytest.raises(ValueError, match="has a certificate. Give tls= the PEM file"):
             deploy.run_node(echo(1), nodes.address, authkey=KEY)
         assert list(nodes.rows()) == [0]
@@ -94,7 +94,7 @@ def test_a_trusted_certificate_of_another_host_or_time_is_refused(flaw, words, t
     files, context = certificates.make(tmp_path, **flaw), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*files)
     door = socket.create_server(("127.0.0.1", 0))
-    members = _transport.Members(door, KEY, admit=lambda *_: "it has got in", tell=print, tls=context)
+    members = _members.Members(door, KEY, admit=lambda *_: "it has got in", tell=print, tls=context)
     with contextlib.closing(members), pytest.raises(ValueError, match=words):
         deploy.run_node(echo(0), door.getsockname(), authkey=KEY, tls=files[0])
 

@@ -32,7 +32,7 @@ from jfed.experiment import _by_name, registry
 from jfed.experiment._described import described
 from jfed.experiment._workloads import blueprints
 from jfed.experiment.training import _grids
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._resuming import Goal
 from jfed.report import _tables
 
 BY_LOSS = Goal("loss", 1, min)

@@ -12,7 +12,7 @@ from helpers import manual
 from helpers.small_comparisons import cells_of, compared
 
 from jfed import algorithms, compress, declare
-from jfed.experiment import _spelling, _strategies, _words, registry
+from jfed.experiment import _own_objects, _spelling, _strategies, _words, registry
 from jfed.experiment.plan import _compressors
 from jfed.experiment.training import _checks
 
@@ -138,7 +138,7 @@ def test_other_kinds_are_joined_alike():
 
 
 def test_all_files_of_a_text_are_tracked():
-    functions = registry.in_files("mine.py:around:inner=dir/other.py:ours+sign+mine.py:flat")
+    functions = _own_objects.in_files("mine.py:around:inner=dir/other.py:ours+sign+mine.py:flat")
     assert [function.__name__ for function in functions] == ["around", "ours", "flat"]
     here, moved, changed = "top_k:1+mine.py:ours", "top_k:1+/c++/gone.py:ours", "top_k:2+mine.py:ours"
     assert _spelling.without_paths(moved) == _spelling.without_paths(here) != _spelling.without_paths(changed)

@@ -12,7 +12,7 @@ from helpers.small_comparisons import MODEL, TEST, TRAIN, X, Y, cells_of, compar
 from jfed import algorithms, data, declare, messages, models, tree
 from jfed._programs._head import head_of
 from jfed.experiment.plan import _goal
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._resuming import Goal
 
 KEY = jax.random.key(0)
 KERNELS = np.random.default_rng(1).normal(size=(6, 4, 3)).astype(np.float32)

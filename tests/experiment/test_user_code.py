@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from jfed.experiment import registry
+from jfed.experiment import _own_objects
 from jfed.experiment.folder import _user_code
 
 MAIN = '''
@@ -123,7 +123,7 @@ def reached(tmp_path, monkeypatch):
         sys.path.insert(0, str(folder))
         importlib.invalidate_caches()
         try:
-            return _user_code.reached([functools.partial(*registry.in_files(f"{folder / 'main.py'}:ours"))])
+            return _user_code.reached([functools.partial(*_own_objects.in_files(f"{folder / 'main.py'}:ours"))])
         finally:
             del sys.modules["neighbour"]
 

@@ -263,7 +263,7 @@ def test_a_long_report_costs_no_worker_and_is_given_the_model():
 @pytest.mark.slow
 def test_a_worker_that_still_computes_at_the_end_learns_of_it(monkeypatch):
     port, wide = free_port(), served.params(2**18)  # more than the kernel takes off a sender's hands
-    monkeypatch.setattr(_transport, "_GOODBYE", 0.1)
+    monkeypatch.setattr(_transport, "GOODBYE", 0.1)
     fast = beside(work_here, port, params=wide)
     slow = beside(work_here, port, params=wide, worker=1, batch=served.slowly(10.0))
     result = serve_here(port, params=wide, rounds=5)

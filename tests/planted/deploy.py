@@ -425,7 +425,7 @@ FAULTS = [
     ),
     Fault(
         "a second start displaces a living node",
-        "jfed/_distributed/_transport.py",
+        "jfed/_distributed/_members.py",
         " and old.is_gone():",
         ":",
         "tests/test_transport.py -k keeps_its_number",

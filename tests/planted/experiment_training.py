@@ -12,7 +12,7 @@ FAULTS = [
     ),
     Fault(
         "compare: a finished run takes no more rounds",
-        "jfed/experiment/training/_training.py",
+        "jfed/experiment/training/_resuming.py",
         "final_summary(folder, cell.rounds) is",
         "final_summary(folder, None) is",
         "tests/experiment/test_changes.py",

@@ -271,7 +271,7 @@ FAULTS = [
     ),
     Fault(
         "save_pretrained: the tokenizer's end is not saved",
-        "jfed/models/published/saving.py",
+        "jfed/models/published/_side_files.py",
         "_hub.tokenizer_end(config, target), ",
         "",
         "tests/models/test_model_files.py -k ends_that_were",
@@ -306,7 +306,7 @@ FAULTS = [
     ),
     Fault(
         "saving: two tokenizers are mixed",
-        "jfed/models/published/saving.py",
+        "jfed/models/published/_side_files.py",
         " if path.as_posix() not in _hub.TOKENIZER_FILES",
         "",
         "tests/models/test_model_files.py -k tokenizer_of_training",

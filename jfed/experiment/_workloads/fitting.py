@@ -15,7 +15,7 @@ from jfed import messages
 from jfed._base import _validate
 from jfed.core import Population, Tree
 from jfed.data._parts import rows_of
-from jfed.experiment import _by_name, _spelling, registry
+from jfed.experiment import _by_name, _own_objects, _spelling
 from jfed.experiment._workloads import server_data
 from jfed.experiment._workloads.clients import SCENARIO, Clients, examples_of, key_of
 from jfed.experiment._workloads.data import encoding, refitting
@@ -116,5 +116,5 @@ def _has_fixed_inputs(request: Request) -> bool:
     """Whether the user has built the model for all features of the table."""
     model = request.options.get("model")
     if isinstance(model, str) and _spelling.is_own(model):
-        return "num_features" not in _by_name.takes(registry.object_in("model", model))
+        return "num_features" not in _by_name.takes(_own_objects.object_in("model", model))
     return not isinstance(model, str | None)

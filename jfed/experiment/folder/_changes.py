@@ -27,7 +27,7 @@ from jfed.experiment.folder import _identity, _revisions, _untraced
 from jfed.experiment.folder._identity import CALLS_HOST, IN_PYTHON, NOT_TRACED, Description, Fingerprint
 from jfed.experiment.folder._user_code import SOURCE_OF, entry_of, is_users_function
 from jfed.experiment.options import names
-from jfed.report._folder import _flat
+from jfed.report import _config
 
 _OF_STORED_RESULTS = ("rounds was", "tune was", "tune.", "tuned_by was", "grid was", "grid.", "scenario.")
 
@@ -239,7 +239,7 @@ def _differences(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
 def changed_values(was: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """Both values of each entry in which two configs differ, by its path."""
-    was, now = _flat(dict(was)), _flat(dict(now))
+    was, now = _config.flat(dict(was)), _config.flat(dict(now))
     return {name: (was.get(name), now.get(name)) for name in {**was, **now} if _differ(was.get(name), now.get(name))}
 
 

@@ -29,7 +29,7 @@ from jfed._distributed import _processes
 from jfed._host import _machine, _xla_cpu
 from jfed._storage import _formats
 from jfed._user_code import _variables
-from jfed.experiment import _described, _spelling, registry
+from jfed.experiment import _described, _own_objects, _spelling
 from jfed.experiment._by_name import Values
 from jfed.experiment._described import described
 from jfed.experiment._workloads.blueprints import Blueprint
@@ -38,7 +38,7 @@ from jfed.experiment.cell import STRUCTURE, Cell
 from jfed.experiment.folder import _logs, _revisions, _untraced, _user_code
 from jfed.experiment.options import names
 from jfed.models.pytorch import origin_of
-from jfed.report._folder import _plain
+from jfed.report import _config
 
 NOT_TRACED = STRUCTURE - {"method", "model"}
 """The values that the program of a run does not show."""
@@ -116,7 +116,7 @@ def config(cell: Cell, metric: str, last: float) -> dict[str, Any]:
         entries["start_from"] = f"a model with the checksum {origin.checksum}" + " in seed 0" * origin.is_by_seed
     if cell.patience is not None:
         entries["stopped_by"] = metric
-    return _plain(entries | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
+    return _config.plain(entries | ({"tuned_by": [metric, last]} if cell.tune else {}), "config", nonfinite=str)
 
 
 def values_in_source(cell: Cell) -> Values:
@@ -193,9 +193,9 @@ def fingerprint(
         program=program,
         traced_with=traced_with,
         clients=clients,
-        read=_plain(read, "read", nonfinite=str),
+        read=_config.plain(read, "read", nonfinite=str),
         state=state,
-        source=_plain(source, "source", nonfinite=str),
+        source=_config.plain(source, "source", nonfinite=str),
         revisions=_revisions.of(cell, code.public | called),
         weights=pretrained.checksum(workload.blueprint.name),
     )
@@ -218,7 +218,7 @@ def _metrics_of_host(cell: Cell) -> list[Callable]:
 def _in_files(value: Any) -> Iterator[Callable]:
     """The functions that texts such as "mine.py:attack" name among some values."""
     if isinstance(value, str):
-        yield from registry.in_files(value)
+        yield from _own_objects.in_files(value)
     elif isinstance(value, dict | list):
         for one in value.values() if isinstance(value, dict) else value:
             yield from _in_files(one)

@@ -11,8 +11,8 @@ from jfed import messages, report
 from jfed._storage import _files
 from jfed.experiment.folder import _changes, _code, _folder
 from jfed.experiment.folder._identity import Description
+from jfed.report import _config
 from jfed.report._cells import key_of
-from jfed.report._folder import _environment
 
 _MOST_NAMES = 6
 
@@ -59,7 +59,7 @@ def check_versions(origin: Path, copies: Iterable[Path]) -> None:
     """Says which versions and devices differ from those with which a comparison and its copies of code began."""
     with contextlib.suppress(OSError, *_files.MISFIT):
         was = dict(_files.read_json(origin / "config.json")["environment"])
-        now = _environment()
+        now = _config.environment()
         for kept in filter(None, map(_code.read, copies)):
             was, now = was | kept.packages, now | {name: _version(name) for name in kept.packages}
         names = [name for name in was if name in now and name != "command" and was[name] != now[name]]

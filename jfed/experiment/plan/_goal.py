@@ -8,7 +8,7 @@ from jfed.experiment import protocols
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads import host_metrics, pooling
 from jfed.experiment.cell import Cell
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._resuming import Goal
 from jfed.report._numbers import known_order
 from jfed.report._orders import OF_ATTACKS, base_of
 

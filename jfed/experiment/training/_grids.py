@@ -33,10 +33,10 @@ from jfed.experiment.cell import Cell, Lists, Made, evaluates_on_host, has_diver
 from jfed.experiment.folder import _changes, _folder
 from jfed.experiment.sweeps import Sweep, _costs, _product, _training, sweep
 from jfed.experiment.training._beginning import with_own_memory
-from jfed.experiment.training._training import Goal, start_of
+from jfed.experiment.training._resuming import Goal, start_of
 from jfed.models._inner.methods import TracedVariable
+from jfed.report import _config
 from jfed.report._cells import TUNING_CURVES, final_summary
-from jfed.report._folder import _plain
 from jfed.report._numbers import best_index, diverged, logarithm, reached
 from jfed.report.comparison import Grid, read_grid
 from jfed.run import client_state, iterate
@@ -53,7 +53,7 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
         with report.progress(1, f"{title}, tuning", unit="grids") as advance:
             values, grid = best_on_validation(cell, goal)
             _save(run, TUNING_CURVES, grid)
-            best = _plain(values, "tuned", nonfinite=str)
+            best = _config.plain(values, "tuned", nonfinite=str)
             report.save(run, tuning={"rounds": cell.rounds, "order": order}, tuned=best)
             advance(1)
         _processes.of_first(None)  # which has written the files by then
@@ -69,7 +69,7 @@ def tuned(run: report.Run, cell: Cell, goal: Goal, title: str) -> tuple[Values, 
 def _as_given(chosen: Values, lists: Lists) -> Values:
     """The values of `lists` that JSON holds as `chosen`, such as the members of an enum."""
     return {
-        name: next((one for one in lists.get(name, ()) if _plain(one, name, nonfinite=str) == value), value)
+        name: next((one for one in lists.get(name, ()) if _config.plain(one, name, nonfinite=str) == value), value)
         for name, value in chosen.items()
     }
 
@@ -137,7 +137,7 @@ def picked(run: report.Run, cell: Cell, seeds: int, goal: Goal) -> Values | None
 
 def _save(run: report.Run, name: str, grid: Grid) -> None:
     """Writes a grid; infinity stays apart from NaN, since only NaN is sure to mean divergence."""
-    curves = _plain(grid.curves, name, nonfinite=lambda x: "inf" if x > 0 else None)
+    curves = _config.plain(grid.curves, name, nonfinite=lambda x: "inf" if x > 0 else None)
     report.save(run, **{name: grid._replace(curves=curves)})
 
 

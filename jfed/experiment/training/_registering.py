@@ -15,8 +15,8 @@ from jfed._distributed import _processes
 from jfed._storage import _files, _formats
 from jfed.experiment import _by_name
 from jfed.experiment.folder import _caption, _changes, _folder, _outdated, _set_aside
+from jfed.experiment.training._resuming import Goal
 from jfed.experiment.training._tasks import Call, Task
-from jfed.experiment.training._training import Goal
 from jfed.report import _captions, _caveats, _doubts
 from jfed.report._cells import Plan, final_summary, folders_of, key_of
 from jfed.report._label_words import read_words

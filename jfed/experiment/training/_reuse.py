@@ -20,12 +20,12 @@ from jfed.experiment.cell import Cell
 from jfed.experiment.folder import _changes, _folder, _identity, _revisions, _set_aside
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.options import OPTIONS
-from jfed.experiment.training import _grids, _stopping, _tasks, _training
+from jfed.experiment.training import _grids, _resuming, _stopping, _tasks
+from jfed.experiment.training._resuming import Goal
 from jfed.experiment.training._tasks import Task
-from jfed.experiment.training._training import Goal
-from jfed.report import _caveats, _doubts
+from jfed.report import _caveats, _config, _doubts
 from jfed.report._cells import TUNING_CURVES, seed_folder
-from jfed.report._folder import _plain, files_of_seed
+from jfed.report._folder import files_of_seed
 
 _OF_TUNING = (f"{TUNING_CURVES}.json", "tuning.json", "tuned.json")  # the last says that the others are there
 _NOT_COPIED = ("trackers.json", "tensorboard", _doubts.FILE, "summary.json")
@@ -82,7 +82,7 @@ class Finished:
     def _is_done(self, folder: Path, cell: Cell, seed: int) -> bool:
         if cell.grid:
             return _grids.has_seed(folder, cell, seed)
-        return _training.is_done(seed_folder(folder, seed), cell, self._goal)
+        return _resuming.is_done(seed_folder(folder, seed), cell, self._goal)
 
     def _shares_tuning(self, source: Path, target: Path, cell: Cell) -> bool:
         """Whether two cells have the same tuned values; the second takes those of the first if it has none."""
@@ -139,7 +139,7 @@ def _is_equal(task: Task, stored: Description, goal: Goal) -> bool:
     draws_tests = isinstance(cell.clients.test, float) or "hold_out" in stored.config
     if draws_tests and stored.same_test != own.same_test:
         return False
-    if _plain(stored.blueprint, "blueprint") != _plain(own.blueprint, "blueprint"):
+    if _config.plain(stored.blueprint, "blueprint") != _config.plain(own.blueprint, "blueprint"):
         return False
     if differing and not _identity.is_all_by_name(cell):
         own = _tasks.description_of(_spelled_like(cell, stored, differing), task, goal)

@@ -18,7 +18,7 @@ from jfed.experiment.folder import _facts, _folder, _identity, _model, _user_cod
 from jfed.experiment.folder._identity import Description
 from jfed.experiment.plan import _ambiguities, _start
 from jfed.experiment.training import _checks, _sharing
-from jfed.experiment.training._training import Goal
+from jfed.experiment.training._resuming import Goal
 from jfed.report._label_words import Words
 
 _FEW = 12  # cells, whose checks are over before a progress bar would help

@@ -5,14 +5,12 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Callable, Generator, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
 
-from jfed import checkpoint, clients, mesh, messages, models, report, tree
-from jfed._base import _unread
+from jfed import clients, mesh, messages, models, report, tree
 from jfed._distributed import _processes
 from jfed._host import _machine
 from jfed._storage import _files
@@ -20,37 +18,26 @@ from jfed._storage._checkpoints import steps
 from jfed._training import _declaration
 from jfed.clients.sharded import over_devices
 from jfed.core import Algorithm, Tree
-from jfed.experiment import kept
 from jfed.experiment._by_name import Values
 from jfed.experiment._protections import audit, inversion, secret
 from jfed.experiment._workloads.evaluation import examples_by_client
 from jfed.experiment._workloads.seen import Run
-from jfed.experiment.cell import Cell, Made, has_diverged, initial, traffic_of_test
+from jfed.experiment.cell import Cell, Made, has_diverged, traffic_of_test
 from jfed.experiment.folder import _folder
 from jfed.experiment.recording import fairness, record
-from jfed.experiment.training import _floats, _keeping, _participation, _seeds, _stopping
+from jfed.experiment.training import _floats, _keeping, _participation, _resuming, _seeds, _stopping
 from jfed.experiment.training._beginning import is_large
 from jfed.experiment.training._checks import Traced, is_spread
 from jfed.experiment.training._padding import Padded, Room
-from jfed.report import _doubts, _stored_costs
-from jfed.report._cells import final_summary, last_round, seed_folder
+from jfed.experiment.training._resuming import Goal
+from jfed.report import _stored_costs
+from jfed.report._cells import seed_folder
 from jfed.report._numbers import diverged
 from jfed.report._tested import BY_CLIENT
 from jfed.run import client_state, rounds
 from jfed.run._together import Together
 
 _SMALL_STATE = 64 * 2**20  # bytes of a last checkpoint that is kept by default; those of many runs would fill a disk
-
-
-class Goal(NamedTuple):
-    """What a comparison is decided by, and what it keeps."""
-
-    metric: str
-    last: float
-    order: Callable | None  # `min` or `max`; None if nothing says which
-    keep_models: bool | None = None
-    result: str = "last"  # or "best" or "validation", the evaluation that tables show
-    client_state: str = "auto"
 
 
 def prepare(run: report.Run, cell: Cell, traced: Traced, seeds: Sequence[int], goal: Goal, *, all_seeds: int) -> None:
@@ -152,7 +139,7 @@ class Seeds:
     def opened(self, seed: int) -> report.Run | None:
         """The folder of a seed whose lock the caller holds; None if it has finished."""
         own = _folder.open_seed(self._run, seed)
-        if not _processes.of_first(is_done(own.folder, self._cell, self._goal)):
+        if not _processes.of_first(_resuming.is_done(own.folder, self._cell, self._goal)):
             return own
         if "secret" in self._cell.probes:  # it may have been killed as it finished
             secret.forget(own)
@@ -164,16 +151,16 @@ class Seeds:
         """Trains a seed where `place` puts its arrays; the progress bar is for the seeds `shown`, if there are any."""
         cell, goal = self._cell.for_run(Run(seed)), self._goal
         parts = self._parts or cell.made(*self._floats_of(cell))
-        _processes.by_first("checkpoints", lambda: _reopen(own, cell, goal, f"{self._title}, seed {seed}"))
+        _processes.by_first("checkpoints", lambda: _resuming.reopen(own, cell, goal, f"{self._title}, seed {seed}"))
         examples = place(self._room.padded(*cell.clients.of_seed(seed)))
         if cell.workload.sites is not None:
             examples = examples._replace(trained_on=cell.workload.sites.begin(cell, seed, examples.trained_on))
-        start = start_of(cell, parts, seed)
+        start = _resuming.start_of(cell, parts, seed)
         if "secret" in cell.probes:
             start = start._replace(key=secret.key_of(own))
         if start.state_of is None:
-            start = _Start(*place((start.params, start.key)))
-        bar = f"{self._title}, {_words_for(shown)}" if shown else None
+            start = _resuming.Start(*place((start.params, start.key)))
+        bar = f"{self._title}, {_resuming.words_for(shown)}" if shown else None
         wanted = _processes.by_first(
             "models", lambda: _keeping.wanted(cell, self._traced, goal.keep_models, own.folder)
         )
@@ -184,73 +171,7 @@ class Seeds:
 
 def unfinished(run: report.Run, cell: Cell, seeds: Sequence[int], goal: Goal) -> list[int]:
     """Those of some seeds that have to train."""
-    return [seed for seed in seeds if not is_done(seed_folder(run.folder, seed), cell, goal)]
-
-
-class _Start(NamedTuple):
-    """What a run begins with."""
-
-    params: Tree  # only their shapes if there is a `state_of`
-    key: jax.Array  # of its rounds
-    state_of: Callable[[Tree], Tree] | None = None  # in place of the algorithm's `init`
-
-
-def start_of(cell: Cell, parts: Made, seed: int) -> _Start:
-    """As `initial`; where the workload can make a first state in place, only that will hold the initial model."""
-    first_state, origin = parts.extras.first_state, cell.workload.origin
-    if first_state is None:
-        return _Start(*initial(cell, seed))
-    init = cell.model.init if origin is None else lambda key: _unread.arrays(origin.params(seed))
-    init_key, run_key = jax.random.split(jax.random.key(seed))
-    return _Start(jax.eval_shape(cell.model.init, init_key), run_key, lambda params: first_state(init, init_key))
-
-
-def _words_for(seeds: Sequence[int]) -> str:
-    return f"seed {seeds[0]}" if len(seeds) == 1 else f"seeds {', '.join(map(str, seeds))}"
-
-
-def is_done(folder: Path, cell: Cell, goal: Goal) -> bool:
-    """Whether the run in a folder has all that the cell and the goal ask for."""
-    if final_summary(folder, None) is None:
-        return False
-    is_at_end = final_summary(folder, cell.rounds) is not None
-    if not is_at_end and not _stopping.ends(report.rows(folder), cell, goal.metric, goal.order or max):
-        return False
-    return goal.keep_models is False or not _lacks_model(folder, cell, goal)
-
-
-def _lacks_model(folder: Path, cell: Cell, goal: Goal) -> bool:
-    """Whether a finished run must write models that it has not kept, or those of another round."""
-    stored, has_arrays = kept.read_contents(folder), (folder / kept.FILE).exists()
-    if stored.round is None:
-        return bool(goal.keep_models) and not has_arrays
-    rows = report.rows(folder)
-    chosen, last = _chosen_round(rows, cell, goal), rows[-1]["round"]
-    if stored.round == chosen and not (goal.keep_models and not (has_arrays and stored.is_whole)):
-        return False
-    if chosen == last == checkpoint.latest(folder / "checkpoints") or _may_start_again(cell, goal):
-        return True
-    if stored.round != chosen and (stored.is_asked or cell.workload.keeps_weights):
-        _keeping.warn_of_round(folder, stored.round, chosen)
-    elif stored.round == chosen and cell.workload.keeps_weights:
-        raise ValueError(
-            f"compare(keep_models=True): {folder} has the model of round {chosen} only as it was kept by default, and "
-            "no checkpoint of that round. Leave out keep_models to use that model, or train in a new folder."
-        )
-    return False
-
-
-def _may_start_again(cell: Cell, goal: Goal) -> bool:
-    """Whether a run trains again for a model that is asked for, which may cost too much time, or privacy."""
-    return bool(goal.keep_models) and not cell.workload.keeps_weights and "secret" not in cell.probes
-
-
-def _chosen_round(rows: _stopping.Rows, cell: Cell, goal: Goal) -> int:
-    return kept.chosen_round(rows, goal.metric, _result(cell, goal), goal.order or max)
-
-
-def _result(cell: Cell, goal: Goal) -> str:
-    return goal.result if cell.patience is None else "validation"
+    return [seed for seed in seeds if not _resuming.is_done(seed_folder(run.folder, seed), cell, goal)]
 
 
 def _train_seed(
@@ -258,7 +179,7 @@ def _train_seed(
     cell: Cell,
     parts: Made,
     examples: Padded,
-    start: _Start,
+    start: _resuming.Start,
     goal: Goal,
     title: str | None,
     *,
@@ -296,7 +217,7 @@ def _train_seed(
         may_diverge=True,
     )
     order, so_far = goal.order or max, list[dict[str, Any]]()
-    chooses = _result(cell, goal) != "last"
+    chooses = _resuming.result(cell, goal) != "last"
     keeps_best = kept_models.any and chooses
     keeper = _keeping.Keeper(run, cell, parts, population, kept_models)
     with contextlib.closing(rows):  # type: ignore[type-var]
@@ -318,7 +239,7 @@ def _train_seed(
     if cell.system.fleet is not None and _declaration.of(parts.algorithm).has_server and row["round"] == cell.rounds:
         summary = _participation.never_counted(run, cell) | summary
     if keeps_best:
-        keeper.finish(state, row["round"], _chosen_round(so_far, cell, goal))
+        keeper.finish(state, row["round"], _resuming.chosen_round(so_far, cell, goal))
     else:
         keeper.keep(state, row["round"])
     if cell.workload.at_end is not None:
@@ -344,7 +265,7 @@ def _train_seed(
 
 
 def _is_best(rows: _stopping.Rows, cell: Cell, goal: Goal) -> bool:
-    return _chosen_round(rows, cell, goal) == rows[-1]["round"]
+    return _resuming.chosen_round(rows, cell, goal) == rows[-1]["round"]
 
 
 def _with_final_model(parts: Made) -> Algorithm:
@@ -364,51 +285,6 @@ def _donates(cell: Cell, state: Tree) -> bool:
         return is_large(state)
     memory = _processes.memory() if jax.default_backend() == "cpu" else _machine.free_memory()
     return tree.nbytes(state) > memory / 4
-
-
-def _reopen(run: report.Run, cell: Cell, goal: Goal, title: str) -> None:
-    """Lets a run continue, also a finished one, from the last checkpoint that is intact and has its rows."""
-    for folder in (run.folder, run.folder.parent) if run.finished else ():  # its new end is judged again
-        _doubts.drop(folder, messages.Diverged)
-    if _lacks_chosen_model(run, cell, goal):
-        messages.note(
-            f"{title} starts again from round 0 to recover the model of its best round, which was not saved the first "
-            "time."
-        )
-        (run.folder / "summary.json").unlink(missing_ok=True)
-        _files.remove_folder(run.checkpoints)
-    while (step := checkpoint.latest(run.checkpoints)) is not None:
-        has_rows = step <= last_round(run.folder)
-        if has_rows and checkpoint.is_intact(run.checkpoints, step):
-            break
-        fault = "a damaged checkpoint" if has_rows else "lost rows of its metrics.jsonl"
-        messages.note(f"{title} has {fault}, so it trains the rounds until {step} again")
-        steps.remove(run.checkpoints, step)
-    if run.finished and "secret" in cell.probes:
-        messages.note(
-            f"{title} starts again with a new secret key for its noise. The privacy guarantee covers the old model or "
-            "the new one, but not both together, so release only one."
-        )
-    elif run.finished and step is None:
-        messages.note(
-            f"{title} starts again from round 0, since it has no checkpoint to continue from. Give keep_models=True to "
-            "keep a checkpoint in future."
-        )
-    _stored_costs.keep(run.folder, run.summary, step or 0)
-    (run.folder / "summary.json").unlink(missing_ok=True)
-
-
-def _lacks_chosen_model(run: report.Run, cell: Cell, goal: Goal) -> bool:
-    """Whether a run must start again, since the model to keep is that of a round before its checkpoint."""
-    step, rows, stored = checkpoint.latest(run.checkpoints), report.rows(run.folder), kept.read_contents(run.folder)
-    has_arrays = (run.folder / kept.FILE).exists()
-    if step is None or not rows or _result(cell, goal) == "last" or (has_arrays and stored.round is None):
-        return False
-    chosen = _chosen_round([row for row in rows if row["round"] <= step] or rows, cell, goal)
-    if has_arrays and stored.is_whole and stored.round is not None and stored.round >= chosen and not run.finished:
-        return False
-    is_there = has_arrays and stored.is_whole and stored.round == chosen
-    return _may_start_again(cell, goal) and not is_there and chosen < step
 
 
 def _prune(run: report.Run, keeps_last: bool) -> None:

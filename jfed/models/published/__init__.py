@@ -5,7 +5,7 @@ kinds         how the tensors of each architecture's files translate to it; `_se
 loading       `pretrained`: files to a model, whose tensors `_weights` reads
 untrained     `from_config`: a config.json to a model with new weights
 peft          `load_adapter`: PEFT's files to a model with LoRA
-saving        a trained model to files that transformers and PEFT read, which `_tensor_files` writes
+saving        a trained model to files that transformers and PEFT read, which `_tensor_files` and `_side_files` write
 generation    continues tokens
 inference     classifies, embeds and completes strings
 """

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from jfed.core import Tree
-from jfed.models.published import _sharding, saving
+from jfed.models.published import _sharding, _side_files, saving
 
 _IN_A_BLOCK = {
     "norm_attention": "ln_1",
@@ -59,16 +59,16 @@ def save(folder: Path, params: Tree, heads: int, tokenizer: str, characters: str
     if tokenizer in ("characters", "bytes"):
         write_plain_tokenizer(folder, characters)
     elif tokenizer:
-        saving._write_files(folder, saving._with_tokenizer("compare", {}, tokenizer))
-        saving._write_ends(folder, ends)
+        _side_files.write_files(folder, _side_files.with_tokenizer("compare", {}, tokenizer))
+        _side_files.write_ends(folder, ends)
 
 
 def write_plain_tokenizer(folder: Path, characters: str) -> None:
     """Writes the tokenizer of some characters, or without any that of bytes."""
     inputs = ["input_ids", "attention_mask"]  # transformers 4 would add types of tokens, which GPT-2 embeds
-    saving._write_json(folder / "tokenizer.json", _plain_tokenizer(characters))
+    _side_files.write_json(folder / "tokenizer.json", _plain_tokenizer(characters))
     config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_input_names": inputs}
-    saving._write_json(folder / "tokenizer_config.json", config)
+    _side_files.write_json(folder / "tokenizer_config.json", config)
 
 
 def _head(params: Tree) -> np.ndarray:

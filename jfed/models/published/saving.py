@@ -3,12 +3,10 @@
 Notation: r the rank of factors.
 """
 
-import contextlib
 import dataclasses
 import functools
 import itertools
 import json
-import math
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed import tree
-from jfed._base import _validate
 from jfed._distributed import _processes
 from jfed._host import _hub
 from jfed._storage import _files, _formats
@@ -28,8 +25,8 @@ from jfed.models.published import (
     _folders,
     _images,
     _quantised,
-    _sentences,
     _sharding,
+    _side_files,
     _tensor_files,
     _weights,
     kinds,
@@ -39,7 +36,6 @@ from jfed.models.published._architecture import CLASSIFIERS
 from jfed.models.published.forward import Factors
 from jfed.models.published.loading import Pretrained
 
-_SINGLE_FILES = ("chat_template.jinja", "generation_config.json", "preprocessor_config.json")
 _SAVE_OTHERS = "Save the parameters of any other model with jfed.checkpoint.save(folder, step, params)"
 
 
@@ -104,7 +100,7 @@ def save_pretrained(
     arrays, factors = _arrays_and_factors(whole(params))
     dtype = jnp.float32 if dtype is None and factors else dtype
     places = _places(where, base, arrays)
-    ends = _checked_ends(end, len(arrays.get(_weights.EMBEDDING, ())))
+    ends = _side_files.checked_ends(end, len(arrays.get(_weights.EMBEDDING, ())))
     if dtype is not None and isinstance(model, Part):  # as they are trained, before a forward pass rounds them
         own = {model.in_model(path): x for path, x in tree.by_path(params).items()}
         arrays |= {path: own[path] for path in model.trains}
@@ -112,19 +108,22 @@ def save_pretrained(
         patches = base.architecture.side // base.architecture.patch
         arrays["embed/positions"] = _images.resized_positions(arrays["embed/positions"], patches)
     merged = _Merged(arrays, factors, dtype)
-    tensors, small = _tensors(base, places, merged), _with_tokenizer(where, _small_files(base), tokenizer)
+    tensors, small = (
+        _tensors(base, places, merged),
+        _side_files.with_tokenizer(where, _side_files.small_files(base), tokenizer),
+    )
     with _processes.locked("export", wait=True):  # several processes may write the same files
         replaced = _folders.clear_for_model(target)
-        _write(target, "model.safetensors", tensors, "config.json", _config(base, arrays, dtype))
+        _write(target, "model.safetensors", tensors, "config.json", _side_files.config(base, arrays, dtype))
         for path in replaced:
             path.unlink()
-        _write_files(target, small)
+        _side_files.write_files(target, small)
         if base.architecture.side:
-            _write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
+            _side_files.write_json(target / "preprocessor_config.json", _images.preprocessor(base.architecture))
         if base.architecture.causal and base.architecture.head == "classes":
-            _write_padding(target, base)
+            _side_files.write_padding(target, base)
         if end is not None or (base.architecture.causal and base.architecture.head == "tokens"):
-            _write_ends(target, ends)
+            _side_files.write_ends(target, ends)
     return target
 
 
@@ -213,7 +212,7 @@ def save_adapter(
         "bias": "none",
     }
     tensors = {f"base_model.model.{name}": x for name, x in tensors.items()}
-    small = _with_tokenizer(where, _small_files(base, without=base.folder), tokenizer)
+    small = _side_files.with_tokenizer(where, _side_files.small_files(base, without=base.folder), tokenizer)
     with _processes.locked("export", wait=True):  # several processes may write the same files
         if target.resolve() != base.folder.resolve():
             _folders.clear_for_adapter(target, name)
@@ -229,8 +228,8 @@ def save_adapter(
         metadata = {peft.OWNERS: json.dumps(owners)} if owners else {}  # a row of zeros does not show whose it is
         metadata["jfed_format"] = str(_formats.ADAPTER)
         _write(target, "adapter_model.safetensors", tensors, "adapter_config.json", config, **metadata)
-        _write_json(target / _hub.ADAPTED_CONFIG, _changed_settings(base, arrays))
-        _write_files(target, small)
+        _side_files.write_json(target / _hub.ADAPTED_CONFIG, _side_files.changed_settings(base, arrays))
+        _side_files.write_files(target, small)
     return target
 
 
@@ -314,117 +313,6 @@ def _as_stored(model: Pretrained, path: str, place: kinds.Tensor, x: Any) -> np.
     return x.reshape(-1, side, side, 3).transpose(0, 3, 1, 2) if path == "embed/patches/kernel" else x
 
 
-def _config(model: Pretrained, arrays: dict[str, Any], dtype: Any) -> dict[str, Any]:
-    """The content of config.json for these parameters."""
-    config = model.config | _changed_settings(model, arrays)
-    for name in {"dtype", "torch_dtype"} & config.keys():
-        config[name] = str(jnp.dtype(dtype or arrays["block_0/norm_mlp/scale"].dtype))
-    if model.architecture.side:
-        config["image_size"] = math.isqrt(arrays["embed/positions"].shape[1] - 1) * model.architecture.patch
-    if _weights.EMBEDDING in arrays:
-        config["vocab_size"] = len(arrays[_weights.EMBEDDING])
-    if model.architecture.head == "tokens":
-        config["tie_word_embeddings"] = _weights.HEAD_TABLE not in arrays
-    if model.architecture.rotary:
-        config["num_key_value_heads"] = model.architecture.key_heads
-    config.pop("auto_map", None)  # names Python files that are not copied
-    return config
-
-
-def _changed_settings(model: Pretrained, arrays: dict[str, Any]) -> dict[str, Any]:
-    """The settings of config.json that a new head or another size of images changes."""
-    architecture, kind = model.architecture, model.kind
-    found: dict[str, Any] = {"image_size": architecture.side} if architecture.side else {}
-    if architecture.head not in CLASSIFIERS:
-        return found
-    outputs = arrays["head/out/kernel"].shape[1]
-    names = _hub.class_names({"id2label": dict(enumerate(model.classes)), "num_labels": outputs})
-    found |= {
-        "architectures": [kind.name + kinds.task_name(architecture, architecture.head)],
-        "num_labels": len(names),
-        "id2label": dict(enumerate(names)),
-        "label2id": {name: i for i, name in enumerate(names)},
-        "problem_type": model.config.get("problem_type"),
-    }
-    if not architecture.counts_from_pad:
-        found["pad_token_id"] = architecture.pad
-    return found
-
-
-def _small_files(model: Pretrained, without: Path | None = None) -> dict[Path, bytes]:
-    """The files of the tokenizer, generation, pooling and preprocessor, except for those in one folder."""
-    if model.folder is None:
-        return {}
-    groups = [
-        (model.folder_with(*_hub.VOCABULARIES), _hub.TOKENIZER_FILES),
-        *((model.folder_with(name), (name,)) for name in _SINGLE_FILES),
-        (model.folder_with("modules.json"), _sentences.FILES if model.architecture.sentence else ()),
-    ]
-    found: dict[Path, bytes] = {}
-    for folder, patterns in groups:
-        if folder != without:
-            found |= {path.relative_to(folder): path.read_bytes() for path in _folders.matching(folder, patterns)}
-    return found
-
-
-def _with_tokenizer(where: str, files: dict[Path, bytes], name: str | os.PathLike | None) -> dict[Path, bytes]:
-    """Replaces all files of the tokenizer by those of another one, if that is named."""
-    if name is None:
-        return files
-    folder = _hub.folder(where, name, _hub.SMALL_FILES, None) if isinstance(name, str | os.PathLike) else None
-    if folder is None or not _hub.has_tokenizer(folder):
-        raise ValueError(
-            f"{where}(tokenizer={_validate.shown(name)}): jfed found no tokenizer files for this value. Pass the name "
-            "or folder of a tokenizer, as a string or path."
-        )
-    kept = {path: content for path, content in files.items() if path.as_posix() not in _hub.TOKENIZER_FILES}
-    paths = _folders.matching(folder, _hub.TOKENIZER_FILES)
-    return kept | {path.relative_to(folder): path.read_bytes() for path in paths}
-
-
-def _write_files(target: Path, files: dict[Path, bytes]) -> None:
-    for name, content in files.items():
-        (target / name).parent.mkdir(exist_ok=True)
-        (target / name).unlink(missing_ok=True)  # it may be a link into a cache
-        (target / name).write_bytes(content)
-
-
-def _checked_ends(end: Any, vocabulary: int) -> tuple[int, ...]:
-    """The tokens that `end` stands for, which the model must have."""
-    with contextlib.suppress(TypeError, ValueError):
-        ends = _hub.all_ends(end)
-        if all(0 <= token < vocabulary for token in ends):
-            return ends
-    raise ValueError(
-        f"save_pretrained(end={_validate.shown(end)}): end must contain ids of end-of-text tokens in the model's "
-        f"vocabulary; give tokens in [0, {vocabulary}), such as tokenizer.ends."
-    )
-
-
-def _write_ends(target: Path, further: tuple[int, ...]) -> None:
-    """Makes transformers stop at the ends that training teaches; it does not ask the tokenizer for them."""
-    config, generation = _hub.settings(target / "config.json"), target / "generation_config.json"
-    path = generation if generation.is_file() else target / "config.json"
-    settings = _hub.settings(path)
-    listed = _hub.embedded(config, settings.get("eos_token_id"))
-    ends = _hub.embedded(config, *listed, _hub.tokenizer_end(config, target), *further)
-    if ends != listed:
-        _write_json(path, settings | {"eos_token_id": ends})
-
-
-def _write_padding(target: Path, model: Pretrained) -> None:
-    """Makes the saved tokenizer pad with the token by which a causal classifier finds the end of a text."""
-    text = _hub.token_text(model.config, target, model.architecture.pad)
-    if text is None:
-        return
-    for path in {target / "tokenizer_config.json", *_folders.matching(target, ["special_tokens_map.json"])}:
-        _write_json(path, _hub.settings(path) | {"pad_token": text})
-
-
-def _write_json(path: Path, settings: dict[str, Any]) -> None:
-    _files.write(path, json.dumps(settings, indent=2) + "\n")
-
-
 def _write(
     folder: Path, weights: str, tensors: dict[str, Any], settings: str, config: dict[str, Any], **metadata: str
 ) -> None:
@@ -434,4 +322,4 @@ def _write(
     made = {name: x if callable(x) else functools.partial(_sharding.on_host, x) for name, x in tensors.items()}
     _tensor_files.write(partial, made, {"format": "pt"} | metadata)
     partial.replace(folder / weights)
-    _write_json(folder / settings, config)
+    _side_files.write_json(folder / settings, config)

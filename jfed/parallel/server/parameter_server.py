@@ -26,7 +26,7 @@ import optax
 
 from jfed import _cpu, mesh, messages
 from jfed._base import _validate
-from jfed._distributed import _transport
+from jfed._distributed import _members, _transport
 from jfed._gpu import compiler
 from jfed._training import _optimizer
 from jfed.core import Tree
@@ -236,7 +236,7 @@ class _Session:
         """The latest model to evaluate."""
         return _optimizer.evaluated(self.server.params, self.server.optimizer)
 
-    def run(self, members: _transport.Members) -> None:
+    def run(self, members: _members.Members) -> None:
         """Serves until all gradients have arrived."""
         self._members, self._before = members, time.monotonic()
         self._send_models()
@@ -310,7 +310,7 @@ class _Session:
 
 def _listen(
     address: tuple[str, int], authkey: bytes, workers: int, timeout: float, description: bytes
-) -> _transport.Members:
+) -> _members.Members:
     """Lets workers join that have the same model."""
 
     def admit(hello: _transport.Message, lines: Mapping[int, _transport.Line]) -> str:
@@ -330,7 +330,7 @@ def _listen(
             f"run_server(address={address!r}): the server cannot listen there ({error}). Give an address of this "
             "machine with a free port."
         ) from None
-    return _transport.Members(
+    return _members.Members(
         door,
         authkey,
         admit=admit,
@@ -340,7 +340,7 @@ def _listen(
     )
 
 
-def _gather(members: _transport.Members, workers: int, timeout: float) -> None:
+def _gather(members: _members.Members, workers: int, timeout: float) -> None:
     """Waits until all workers have joined."""
     deadline = time.monotonic() + timeout
     while not members.wait_for(workers, members.beat):

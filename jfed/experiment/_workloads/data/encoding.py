@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from jfed._base import _validate
 from jfed._storage import _files, _formats
 from jfed.experiment._workloads.data.record import Data
-from jfed.report._folder import _plain
+from jfed.report import _config
 
 if TYPE_CHECKING:  # the readers load on first use
     from jfed.data.table import Rules
@@ -90,7 +90,7 @@ def difference(kept: Encoding, own: Encoding) -> str:
 
 def write(folder: Path, encoding: Encoding) -> None:
     """Writes the encoding of the models in a folder."""
-    _files.write(folder / FILE, json.dumps(_plain(encoding, "encoding"), allow_nan=False))
+    _files.write(folder / FILE, json.dumps(_config.plain(encoding, "encoding"), allow_nan=False))
 
 
 def read(folder: Path) -> Encoding:

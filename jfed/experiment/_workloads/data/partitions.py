@@ -21,7 +21,7 @@ from jfed import data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import _hugging_face, _index_lists
-from jfed.experiment import _spelling, registry
+from jfed.experiment import _own_objects, _spelling
 from jfed.experiment._workloads.clients import length
 from jfed.experiment._workloads.data.record import Data
 
@@ -32,7 +32,7 @@ _ENDINGS = (".json", ".npy", ".txt", *_PICKLES)
 def given(partition: Any) -> Any:
     """The owners, index lists, file or Flower partitioner that a value of `partition` is or names; None for a rule."""
     if isinstance(partition, str) and _spelling.is_own(partition):
-        partition = registry.object_in("partition", partition)
+        partition = _own_objects.object_in("partition", partition)
     elif isinstance(partition, str):
         return partition if partition.lower().endswith(_ENDINGS) else None
     return None if callable(partition) else partition

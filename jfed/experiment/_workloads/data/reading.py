@@ -12,7 +12,7 @@ from jfed import data, graphs, messages
 from jfed._storage import _files
 from jfed.core import Population
 from jfed.data import _hugging_face
-from jfed.experiment import _by_name, _spelling, registry
+from jfed.experiment import _by_name, _own_objects, _spelling, registry
 from jfed.experiment._by_name import Values
 from jfed.experiment._workloads.clients import examples_of
 from jfed.experiment._workloads.data import (
@@ -310,7 +310,7 @@ def _own_part(kind: str, given: Any, options: Values) -> Any:
     """The object that a text such as "mine.py:examples" names or makes; any other value stays as it is."""
     if not _is_own(given):
         return given
-    named = registry.object_in(kind, given)
+    named = _own_objects.object_in(kind, given)
     if not callable(named):
         return frames.in_pandas(named)
     supplied = {"key": jax.random.key(0), "download": options.get("download", False)}
