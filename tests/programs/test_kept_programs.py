@@ -8,7 +8,7 @@ import pytest
 from helpers.cases import cases
 
 from jfed import algorithms, clients, data, local, run, sampling
-from jfed._programs import _executables
+from jfed._programs import _executables, _key
 
 X, KEY = np.arange(8, dtype="f") / 8, jax.random.key(0)
 
@@ -50,3 +50,12 @@ def test_an_equal_program_is_loaded_and_an_edited_or_damaged_one_is_built(client
     for entry in (tmp_path / "programs").iterdir():
         entry.write_bytes(entry.read_bytes()[:-1])
     assert builds(1.0, np.ones(2, "f"))
+
+
+def test_a_key_follows_an_array_of_numpy_that_is_changed_in_place_deep_in_a_program():
+    factors = np.ones(8, "f")
+    inner = jax.jit(lambda x: x * factors)
+    middle = jax.jit(lambda x: inner(x) + 1)
+    before = _key.key_of(jax.make_jaxpr(lambda x: middle(x))(X))
+    factors[0] = 2
+    assert _key.key_of(jax.make_jaxpr(lambda x: middle(x))(X)) != before

@@ -98,24 +98,40 @@ def _of_type(aval: Any) -> str:
 def _of_jaxpr(jaxpr: Jaxpr) -> str:
     if jaxpr.effects:
         raise Opaque
-    if jaxpr not in _known:
-        numbers: dict[Any, int] = {}
-        contexts: dict[int, str] = {}
+    if jaxpr in _known:
+        return _known[jaxpr]
+    numbers: dict[Any, int] = {}
+    contexts: dict[int, str] = {}
 
-        def defined(variables: Any) -> str:
-            for v in variables:
-                numbers[v] = len(numbers)
-            return " ".join(f"{numbers[v]}:{_of_type(v.aval)}" for v in variables)
+    def defined(variables: Any) -> str:
+        for v in variables:
+            numbers[v] = len(numbers)
+        return " ".join(f"{numbers[v]}:{_of_type(v.aval)}" for v in variables)
 
-        def read(atoms: Any) -> str:
-            return " ".join(_of_literal(v) if isinstance(v, Literal) else str(numbers[v]) for v in atoms)
+    def read(atoms: Any) -> str:
+        return " ".join(_of_literal(v) if isinstance(v, Literal) else str(numbers[v]) for v in atoms)
 
-        lines = [defined(jaxpr.constvars), defined(jaxpr.invars)]
-        for eqn in jaxpr.eqns:
-            context = contexts.get(id(eqn.ctx)) or contexts.setdefault(id(eqn.ctx), repr(eqn.ctx))
-            lines += [_name(eqn.primitive), _parameters(eqn), context, read(eqn.invars), defined(eqn.outvars)]
-        _known[jaxpr] = hashed(*lines, read(jaxpr.outvars))
-    return _known[jaxpr]
+    lines = [defined(jaxpr.constvars), defined(jaxpr.invars)]
+    for eqn in jaxpr.eqns:
+        context = contexts.get(id(eqn.ctx)) or contexts.setdefault(id(eqn.ctx), repr(eqn.ctx))
+        lines += [_name(eqn.primitive), _parameters(eqn), context, read(eqn.invars), defined(eqn.outvars)]
+    checksum = hashed(*lines, read(jaxpr.outvars))
+    if not _may_change(jaxpr):
+        _known[jaxpr] = checksum
+    return checksum
+
+
+@bodies.once_for_each
+def _may_change(jaxpr: Jaxpr) -> bool:
+    """Whether a program holds an array of numpy at any depth, which its owner may change in place."""
+    held = [body for eqn in jaxpr.eqns for body in bodies.held(eqn)]
+    atoms = [*(v for eqn in jaxpr.eqns for v in eqn.invars), *jaxpr.outvars]
+    constants = [v.val for v in atoms if isinstance(v, Literal)] + [
+        x for body in held for x in getattr(body, "consts", ())
+    ]
+    if any(np.ndim(x) and not isinstance(x, jax.Array) for x in constants):
+        return True
+    return any(_may_change(getattr(body, "jaxpr", body)) for body in held)
 
 
 def _of_literal(v: Any) -> str:
