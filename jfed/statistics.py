@@ -46,8 +46,8 @@ class Auxiliary(NamedTuple):
 def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """Declares a training step of your own, within which the gradient at running statistics is their update.
 
-    jfed's methods need no such declaration. The step is traced, as by `jax.jit`. A derivative through it is its finite
-    difference, as that through a round.
+    jfed's methods need no such declaration. The step must be pure, as for `jax.jit`. A derivative through it is its
+    finite difference, as that through a round.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating
@@ -58,14 +58,17 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     2.0
     """
 
-    def checked(program: ClosedJaxpr) -> list[jax.Array]:
+    def check(program: ClosedJaxpr) -> bool:
         _updates.check_step(program, _measure.__name__)
-        return jaxpr_as_fun(program)()
+        return False
 
     @functools.wraps(step)
     def step_fn(*args: Any, **kwargs: Any) -> Any:
         with _tracing.changed(is_in_step=True, axes_of_step=jax.sharding.get_abstract_mesh().manual_axes):
-            return programs.computed_by(checked, functools.partial(step, *args, **kwargs))
+            if jax.config.jax_disable_jit:
+                return step(*args, **kwargs)
+            call = functools.partial(step, *args, **kwargs)
+            return programs.computed_by(lambda program: jaxpr_as_fun(program)(), call, unless=check)
 
     return cast(Step, _reverse.calling(step_fn))
 
@@ -173,7 +176,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
         # With one pass and no penalty, the program stays that of `jax.vjp`.
-        if bodies.primitives(counting.jaxpr) & {"add", "add_any", "psum", "reduce_sum", "scatter-add"}:
+        if bodies.primitives(counting.jaxpr) & _updates.SUMS:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
         return _with_statistics(gradients, totals)

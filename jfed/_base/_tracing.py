@@ -4,6 +4,7 @@ It is one context of JAX, so `jax.jit` keeps the traces of different values apar
 """
 
 import contextlib
+import contextvars
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -41,6 +42,9 @@ class Tracing(NamedTuple):
 
 
 _present = jax.make_user_context(default_value=Tracing())
+
+is_in_round = contextvars.ContextVar("is_in_round", default=False)
+"""Whether a round is being compiled. It is no field of `Tracing`, so a round shares the traces of its model."""
 
 
 def now() -> Tracing:

@@ -120,7 +120,7 @@ def computed_by(
         return [leaf for leaf in leaves if isinstance(leaf, jax.core.Tracer)]
 
     program = jax.make_jaxpr(arrays)()
-    if not returned or unless(program):
+    if unless(program) or not returned:
         return function()
     structure, others = returned[0]
     computed = iter(run(program))

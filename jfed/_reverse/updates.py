@@ -18,9 +18,13 @@ from jfed.core import Tree
 _UPDATE = "jfed_update_of_statistics"
 _UNDECLARED = (
     "jax.grad: the model trains with running statistics, whose gradient is their update only in a declared step. To "
-    "train, decorate the function that takes the gradient with @jfed.statistics.updating. For a derivative, call the "
-    "model without a key, or on jfed.tree.with_running(params, of=jax.lax.stop_gradient(params))."
+    "train, decorate the function that takes the gradient with @jfed.statistics.updating, and wrap its optimizer in "
+    "statistics.with_running_statistics. For a derivative, call the model without a key, or on "
+    "jfed.tree.with_running(params, of=jax.lax.stop_gradient(params))."
 )
+
+SUMS = frozenset({"add", "add_any", "psum", "psum_invariant", "reduce_sum", "scatter-add"})
+"""The operations by which a backward pass adds up the updates of several passes."""
 
 
 def without_gradient_at(statistics: Tree, output: Tree) -> Tree:
@@ -60,7 +64,7 @@ def _refuse(*_: Any) -> NoReturn:
 
 _passed = _tangents.with_rule(_rule)
 
-# It is refused when it is run or compiled, so a program may trace such a gradient, or read only that of the weights.
+# It is refused when it is run or compiled, so a jitted function may read only the gradient of the weights.
 _unusable = Primitive("jfed_undeclared_update")
 _unusable.def_impl(_refuse)
 _unusable.def_abstract_eval(lambda x: x)
@@ -109,7 +113,7 @@ class _Updates(passes.Analysis[bool]):
     def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
         is_label = eqn.primitive.name == "name" and eqn.params["name"] == _UPDATE
         reads_update = any(operands) and id(eqn) in self._backward
-        if reads_update and eqn.primitive.name in ("add_any", "reduce_sum"):
+        if reads_update and eqn.primitive.name in SUMS:
             raise ValueError(
                 "statistics.updating: the loss runs a layer several times or has a penalty on its running statistics, "
                 "and jax.grad would add all that to their update. Take the gradient by jfed.statistics.vjp."

@@ -78,7 +78,7 @@ def opened(message: Tree) -> Tree:
     def read(node: Encoded) -> Encoded:
         memory = vars(node)[_MEMORY]
         memory.reading.is_due = False
-        if _tracing.now().is_in_step:
+        if _tracing.is_in_round.get():
             vars(node).pop(IF_TAKEN_APART, None)
         return _with_rest(node, memory.rest)
 
@@ -97,7 +97,7 @@ def closed(message: Tree) -> Tree:
         elif not _has_floats(sent):
             sent = _with_rest(sent, _refusing_codes(sent.rest, node.rest[_UNROUNDED], node.decoder.name, reading))
         reading.is_due = True
-        if not _tracing.now().is_in_step:
+        if not _tracing.is_in_round.get():
             vars(sent)[IF_TAKEN_APART] = functools.partial(setattr, reading, "has_left", True)
         vars(sent)[_MEMORY] = _Memory(node.rest, jax.tree.leaves(sent.rest), reading)
         return sent
@@ -209,8 +209,8 @@ def _changed(message: Tree, is_chosen: Callable[[Encoded], bool], change: Callab
 def _lost(name: str) -> str:
     return (
         f"decode(message of {name}): the message cannot be differentiated, because its integer codes have passed "
-        "through jit, vmap, scan or tree.map. Decode it in the same function that compresses it, or put "
-        "jax.lax.stop_gradient around the update."
+        "through jit, vmap, scan or jax.tree. Decode it in the same function that compresses it, and count its bytes "
+        "by compress.nbytes, or put jax.lax.stop_gradient around the update."
     )
 
 

@@ -117,15 +117,19 @@ def _may_be_sharded(updates: Tree) -> bool:
 def _remember(message: Tree, updates: Tree, unpacked: Tree) -> None:
     def one(node: Any, given: Tree, unpacked: Any) -> None:
         if is_encoded(node) and (specs := _specs_of(given)) is not None:
-            vars(node)["origin"] = _Origin(jax.tree.leaves(node), specs, None if unpacked is node else unpacked)
+            vars(node)["origin"] = _Origin(_arrays_of(node), specs, None if unpacked is node else unpacked)
 
     if nodes(message):
         jax.tree.map(one, message, updates, unpacked, is_leaf=is_encoded)
 
 
+def _arrays_of(node: Encoded) -> list:
+    return jax.tree.leaves(_rounding.copied(node))
+
+
 def _origin_of(node: Any) -> _Origin | None:
     origin = vars(node).get("origin") if is_encoded(node) else None
-    is_unchanged = origin is not None and all(map(operator.is_, origin.leaves, jax.tree.leaves(node)))
+    is_unchanged = origin is not None and all(map(operator.is_, origin.leaves, _arrays_of(node)))
     return origin if is_unchanged else None
 
 

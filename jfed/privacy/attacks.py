@@ -21,7 +21,7 @@ import optax
 from jax import lax
 
 from jfed import tree
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._distributed import _varying
 from jfed._host import _machine
 from jfed.core import Tree
@@ -123,7 +123,8 @@ def invert(
     length = optax.tree.norm(observed)
 
     def cost(images: jax.Array) -> jax.Array:
-        sent = simulate(images)
+        with _running.in_step():
+            sent = simulate(images)
         alike = optax.tree.vdot(sent, observed) / jnp.maximum(optax.tree.norm(sent) * length, 1e-12)
         rough = jnp.mean(jnp.abs(jnp.diff(images, axis=1))) + jnp.mean(jnp.abs(jnp.diff(images, axis=2)))
         return 1.0 - alike + smoothness * rough

@@ -15,7 +15,7 @@ from helpers.cases import cases
 from helpers.float64 import enable_x64
 from helpers.transforms import assert_transforms, common_tests, difference
 
-from jfed import algorithms, compress, data, gossip, local, sampling
+from jfed import algorithms, compress, data, gossip, local, sampling, statistics
 
 COMPRESSORS, SHAPE = common_tests("compress").COMPRESSORS, common_tests("compress").SHAPE
 KEY = jax.random.key(1)
@@ -120,8 +120,18 @@ def test_codes_that_are_decoded_and_also_passed_on_are_refused(name, boundary, i
         decoded, message = boundary(both)(x)
         return jnp.sum(decoded + compress.decode(message))
 
-    with pytest.raises(ValueError, match="cannot be differentiated"):
-        jax.eval_shape(jax.grad(total), X)
+    for derivative in (jax.grad(total), statistics.updating(jax.grad(total))):
+        with pytest.raises(ValueError, match="cannot be differentiated"):
+            jax.eval_shape(derivative, X)
+
+
+@pytest.mark.parametrize("name", ["bfloat16", "feedback"])
+@pytest.mark.parametrize("kind", [jax.sharding.AxisType.Explicit, jax.sharding.AxisType.Auto])
+def test_on_a_mesh_codes_that_a_jitted_function_decodes_keep_their_derivative(name, kind):
+    link = optax.chain(WITHOUT_FLOATS[name](), compress.decoded())
+    with jax.set_mesh(jax.make_mesh((2,), ("data",), (kind,))):
+        x = jax.device_put(np.linspace(1, 2, 4, dtype="f"), jax.P("data"))
+        np.testing.assert_array_equal(jax.grad(jax.jit(lambda x: link.update(x, link.init(x))[0].sum()))(x), 1)
 
 
 def test_counting_the_bytes_of_codes_keeps_their_derivative():

@@ -1,5 +1,7 @@
 """A derivative is true at running statistics, and only a declared step updates them."""
 
+import types
+
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -9,6 +11,8 @@ import pytest
 from helpers.cases import cases
 
 from jfed import algorithms, data, local, mesh, models, parallel, sampling, statistics, tree
+from jfed.parallel import conjugate
+from jfed.privacy import attacks
 
 KEY, RATE = jax.random.key(0), 0.2
 X = np.random.default_rng(0).normal(2, 1, (8, 3)).astype("f")
@@ -23,6 +27,11 @@ class Net(nn.Module):
 MODEL = models.from_linen(Net(), X)
 FIRST = MODEL.init(KEY)
 OPTIMIZER = statistics.with_running_statistics(optax.sgd(RATE))
+MEAN = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).mean(0)
+
+
+def mean_of(params):
+    return params["batch_stats"].value["BatchNorm_0"]["mean"]
 
 
 def loss(params, x, key=KEY):
@@ -156,17 +165,23 @@ def twice(params, x):
     return loss(params, x[:4]) + loss(params, x[4:])
 
 
+def gathered(params, x):
+    copies = jax.tree.map(lambda leaf: leaf[None][np.zeros(2, int)], params)
+    return jax.vmap(loss)(copies, x.reshape(2, 4, 3)).sum()
+
+
 def with_penalty(params, x):
     return loss(params, x) + optax.tree.norm(params, squared=True)
 
 
-@pytest.mark.parametrize("inner", [twice, jax.jit(twice), jax.checkpoint(twice), scanned, mapped, with_penalty])
+@pytest.mark.parametrize(
+    "inner", cases(twice, mapped, further=[jax.jit(twice), jax.checkpoint(twice), scanned, gathered, with_penalty])
+)
 def test_a_declared_gradient_that_would_add_to_an_update_is_refused_and_vjp_serves(inner):
     with pytest.raises(ValueError, match=r"by jfed\.statistics\.vjp"):
         statistics.updating(jax.grad(inner))(FIRST, X)
     (found,) = jax.jit(statistics.updating(lambda: statistics.vjp(lambda params: inner(params, X), FIRST)[1](1.0)))()
-    mean = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).mean(0)
-    np.testing.assert_allclose(found["batch_stats"].value["BatchNorm_0"]["mean"], -mean / 2, rtol=1e-4)
+    np.testing.assert_allclose(mean_of(found), -MEAN / 2, rtol=1e-4)
 
 
 def test_a_declared_step_may_average_gradients_and_take_several_steps():
@@ -181,9 +196,11 @@ def test_a_declared_step_may_average_gradients_and_take_several_steps():
 
 @pytest.mark.parametrize("declared", cases(lambda step: step, further=[statistics.updating]))
 def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declaration(declared):
-    def up(first, last, context, client):
+    def up(first, last, context, client):  # sends the new running mean in the place of a bias
         trained = client.fold(lambda params, batch: declared(step)(params, batch["x"]), first, first, batch_size=8)
-        return optax.tree.sub(first, trained)
+        message = optax.tree.zeros_like(first)
+        message["params"]["Dense_0"]["bias"] = -mean_of(trained)
+        return message
 
     work = local.sgd(
         lambda params, batch, key, real=None: MODEL.apply(params, batch["x"], key, real), optax.sgd(0.0), batch_size=8
@@ -191,8 +208,7 @@ def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declarat
     method = algorithms.build(work, MODEL, up=up)
     cohort = sampling.full(steps=work.steps)(data.population({"x": X}, [8]), KEY, 0)
     found = method.params(method.round(method.init(FIRST), cohort, KEY)[0])
-    right = statistics.updating(step)(FIRST, X)
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), found, right)
+    np.testing.assert_allclose(found["params"]["Dense_0"]["bias"], MEAN / 2, rtol=1e-4)
 
 
 def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():
@@ -201,9 +217,51 @@ def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():
     def averaged(params, x):
         return jax.lax.pmean(jax.grad(loss)(params, x), "data")
 
-    mean = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).mean(0)
-    found = jax.jit(averaged)(FIRST, X)["batch_stats"].value["BatchNorm_0"]["mean"]
-    np.testing.assert_allclose(found, -mean / 2, rtol=1e-4)
+    np.testing.assert_allclose(mean_of(jax.jit(averaged)(FIRST, X)), -MEAN / 2, rtol=1e-4)
+
+
+@pytest.mark.parametrize("check_vma", [True, False])
+def test_the_updates_of_copies_on_devices_are_averaged_or_refused(check_vma):
+    def shared(params, x):
+        return jax.lax.pmean(loss(conjugate.copied(params, "data"), x), "data")
+
+    def on_devices(step):
+        specs = {"in_specs": (jax.P(), jax.P("data")), "out_specs": jax.P(), "check_vma": check_vma}
+        return jax.jit(jax.shard_map(statistics.updating(step), mesh=mesh.make((2,), ("data",)), **specs))(FIRST, X)
+
+    (found,) = on_devices(lambda params, x: statistics.vjp(lambda params: shared(params, x), params)[1](1.0))
+    np.testing.assert_allclose(mean_of(found), -MEAN / 2, rtol=1e-4)
+    with pytest.raises(ValueError, match=r"by jfed\.statistics\.vjp"):
+        on_devices(jax.grad(shared))
+
+
+@pytest.mark.slow
+def test_a_pipeline_of_ones_own_gives_the_mean_update_of_its_microbatches():
+    functions = parallel.Functions(lambda _, x: x, lambda params, h: h * loss(params, h), lambda _, h, x: h.sum(-1))
+    schedule = parallel.schedules.one_f_one_b(1, 2)
+    program = parallel.pipeline.run(
+        functions, schedule, parallel.pipeline.accumulated(), axis_name="pipe", recompute=False
+    )
+    parts = parallel.Parts((), jax.tree.map(lambda x: x[None, None], FIRST), ())
+    on_stages = jax.vmap(lambda: program(parts, X.reshape(2, 4, 3), 1 / 8), axis_name="pipe", axis_size=1)
+    np.testing.assert_allclose(mean_of(jax.jit(on_stages)()[1].blocks).ravel(), -MEAN / 2, rtol=1e-4)
+
+
+def test_a_step_is_checked_whatever_it_returns():
+    with pytest.raises(ValueError, match=r"by jfed\.statistics\.vjp"):
+        statistics.updating(lambda: types.SimpleNamespace(gradient=jax.grad(twice)(FIRST, X)))()
+
+
+def test_without_jit_a_step_sees_its_values():
+    with jax.disable_jit():
+        assert statistics.updating(lambda: float(mean_of(step(FIRST, X))[0]))() == pytest.approx(MEAN[0] / 2, 1e-4)
+
+
+@pytest.mark.slow
+def test_an_attack_may_simulate_a_client_with_running_statistics():
+    observed = statistics.updating(jax.grad(loss))(FIRST, X)
+    found = attacks.invert(observed, lambda x: jax.grad(loss)(FIRST, x.reshape(8, 3)), (2, 4, 3, 1), KEY, steps=2)
+    assert all(np.isfinite(x).all() for x in jax.tree.leaves(found))
 
 
 def test_around_an_untyped_map_they_move_by_their_mean_or_the_step_is_refused():

@@ -106,9 +106,16 @@ FAULTS = [
     Fault(
         "updates: those of passes under vmap add up",
         "jfed/_reverse/updates.py",
-        '("add_any", "reduce_sum")',
-        '("add_any",)',
+        '"reduce_sum", "scatter-add"',
+        '"scatter-add"',
         "tests/models/test_statistics_in_derivatives.py -k mapped",
+    ),
+    Fault(
+        "updates: those of the devices of a typed map add up",
+        "jfed/_reverse/updates.py",
+        '"psum", "psum_invariant", ',
+        '"psum", ',
+        "tests/models/test_statistics_in_derivatives.py -k copies",
     ),
     Fault(
         "updates: a mean of gradients is refused",

@@ -1,7 +1,6 @@
 """`jit` for functions whose clients may run side by side."""
 
 import contextlib
-import contextvars
 import functools
 import inspect
 import threading
@@ -12,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from jfed import _cpu, _reverse, tree
-from jfed._base import _running, _validate
+from jfed._base import _running, _tracing, _validate
 from jfed._cpu._cores.operations import check_version, holds_map, read
 from jfed._cpu._cores.plan import Plan, started
 from jfed._distributed import _closures, _explicit, _varying
@@ -28,9 +27,6 @@ _KEPT = 64
 
 _KNOWN = 1024
 """Number of signatures for which a function knows that there is nothing to cut: small rounds take less than a trace."""
-
-
-_is_in_round = contextvars.ContextVar("is_in_round", default=False)
 
 
 def jit(function: Callable, *, donate: int | None = None, inline: bool = False) -> "Jitted":
@@ -73,11 +69,11 @@ def entered(round_fn: Callable) -> Callable:
 @contextlib.contextmanager
 def _in_round() -> Iterator[None]:
     """An inner function that named the context variable could not be pickled."""
-    before = _is_in_round.set(programs.is_compiling())
+    before = _tracing.is_in_round.set(programs.is_compiling())
     try:
         yield
     finally:
-        _is_in_round.reset(before)
+        _tracing.is_in_round.reset(before)
 
 
 class Jitted:
@@ -206,7 +202,7 @@ class _JittedRound(Jitted):
         self._within_round.clear_cache()  # type: ignore[attr-defined]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if not _is_in_round.get():
+        if not _tracing.is_in_round.get():
             cohorts = [x for x in (*args, *kwargs.values()) if isinstance(x, Cohort)]
             with _whole_batches.of(lambda: cohorts[0].size) if cohorts else contextlib.nullcontext():
                 return super().__call__(*args, **kwargs)

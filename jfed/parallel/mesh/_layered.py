@@ -72,7 +72,8 @@ def algorithm(model: Layered, optimizer: Any, mesh: Mesh, options: Options) -> A
             return _accumulated(gathering, recompute)
         onward, back = (link and link.compressor for link in options.links)
         given: Any = {"recompute": recompute, "fill": options.fill, "activations": onward, "activation_gradients": back}
-        return pipeline.run(gathering, table, pipeline.accumulated(), axis_name="pipe", **given)
+        sums = pipeline.accumulated()._replace(averages_statistics=False)  # which are averaged over devices too
+        return pipeline.run(gathering, table, sums, axis_name="pipe", **given)
 
     as_asked = program_for(recompute=options.recompute is not False)
 

@@ -118,7 +118,8 @@ def run(
         no_loss = _axis.typed_like(jnp.zeros((), wide_dtype(losses)), losses)
         start = _Carry._make([*buffers, state, no_loss, device.silence, device.silence])
         end, _ = _varying.with_varying_constants(axis_name, lambda: lax.scan(tick_fn, start, tables))
-        return end.loss, weights.result(end.weights)
+        result = weights.result(end.weights)
+        return end.loss, statistics.scale(result, 1 / schedule.microbatches) if weights.averages_statistics else result
 
     return program
 

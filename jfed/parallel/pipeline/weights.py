@@ -43,6 +43,7 @@ class Weights(NamedTuple):
       backward: (state, slot) -> parts, at its backward ticks.
       learn: (state, gradient) -> state.
       result: state -> what the pipeline returns.
+      averages_statistics: whether that is a sum of gradients, in which running statistics get their mean update.
     """
 
     init: Callable
@@ -50,6 +51,7 @@ class Weights(NamedTuple):
     backward: Callable
     learn: Callable
     result: Callable
+    averages_statistics: bool = False
 
 
 class Gradient(NamedTuple):
@@ -80,7 +82,12 @@ def accumulated() -> Weights:
         return parts, Parts(add(total.enter, gradient.enter), blocks, add(total.leave, gradient.leave))
 
     return Weights(
-        init_fn, lambda state, slot: (state[0], state), lambda state, slot: state[0], learn_fn, lambda state: state[1]
+        init_fn,
+        lambda state, slot: (state[0], state),
+        lambda state, slot: state[0],
+        learn_fn,
+        lambda state: state[1],
+        averages_statistics=True,
     )
 
 
