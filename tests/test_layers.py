@@ -147,9 +147,8 @@ MARKS = set(
 )
 CONTEXTS = {
     "_base/_origins.py": 1,
-    "_base/_tracing.py": 1,
+    "_base/_tracing.py": 2,
     "_base/_validate.py": 2,
-    "_cpu/_cores/call.py": 1,
     "_cpu/_rewriting/call.py": 1,
     "_host/_stopwatch.py": 1,
     "_programs/_executables.py": 1,

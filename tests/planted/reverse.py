@@ -196,7 +196,7 @@ FAULTS = [
     ),
     Fault(
         "statistics: their updates add up over the devices of a map",
-        "jfed/statistics.py",
+        "jfed/_reverse/updates.py",
         '"psum", ',
         "",
         "tests/models/test_statistics_in_derivatives.py -k untyped",
