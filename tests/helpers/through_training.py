@@ -6,7 +6,7 @@ import numpy as np
 import optax
 
 from helpers.derivatives import as_float64, moved
-from jfed import algorithms, core, data, local, models, run
+from jfed import algorithms, core, data, local, models, run, tree
 
 SIZES, BATCH, RATE, KEY = [4, 12, 8], 4, 0.1, jax.random.key(0)
 
@@ -18,8 +18,13 @@ def examples_of(x, labels=()):
     return {"x": x, "y": rng.integers(0, 3, (rows, *labels))}
 
 
+def for_key(params, key):
+    """In training, the gradient at running statistics is refused."""
+    return params if key is None else tree.with_running(params, of=jax.lax.stop_gradient(params))
+
+
 def in_training(model, params, examples):
-    return models.cross_entropy(model)(params, examples, KEY).mean()
+    return models.cross_entropy(model)(for_key(params, KEY), examples, KEY).mean()
 
 
 def in_evaluation(model, params, examples):

@@ -13,7 +13,7 @@ from helpers.cases import cases
 from helpers.own_models import assert_close, method_of, trained
 from helpers.small_comparisons import compared
 
-from jfed import algorithms, clients, data, experiment, local, models, run, sampling
+from jfed import algorithms, clients, data, experiment, local, models, run, sampling, statistics
 from jfed.models._inner import auxiliary
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
@@ -70,7 +70,8 @@ def after_steps(params, steps):
 
 
 def value_and_gradient(model, params):
-    return jax.jit(jax.value_and_grad(lambda params: models.cross_entropy(model)(params, BATCH, KEY).mean()))(params)
+    both = jax.value_and_grad(lambda params: models.cross_entropy(model)(params, BATCH, KEY).mean())
+    return jax.jit(statistics.updating(both))(params)
 
 
 VARIANTS = {

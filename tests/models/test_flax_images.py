@@ -93,7 +93,7 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
 def test_a_cpu_avoids_xlas_slow_operations_and_so_does_a_gpu_but_a_tpu_keeps_them(kind):
     model, _ = KINDS[kind]
     clients = jax.eval_shape(jax.vmap(model.init), jax.random.split(KEY, 7))
-    gradients = jax.vmap(jax.grad(lambda params: model.apply(params, X, KEY).sum()))
+    gradients = jax.vmap(updating(jax.grad(lambda params: model.apply(params, X, KEY).sum())))
     traced = jax.jit(gradients).trace(clients)
     assert "select_and_scatter" not in traced.lower(lowering_platforms=("cpu",)).as_text()
     traced = jax.jit(models.with_cpu_kernels(gradients)).trace(clients)

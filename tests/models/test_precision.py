@@ -19,6 +19,7 @@ from jfed._jax import bodies
 from jfed._programs import _probe
 from jfed.models import dense
 from jfed.models._rewrites import _autocast
+from jfed.statistics import updating
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
 X, W, G, IMAGES = (np.float32(RNG.normal(size=shape)) for shape in ((6, 4), (4, 3), (6, 3), (6, 8, 8, 3)))
@@ -45,7 +46,7 @@ def both_passes(model, w, x, cotangent):
 
 def gradient_of(model, x, y):
     loss = models.cross_entropy(model)
-    return jax.jit(jax.grad(lambda params: loss(params, {"x": x, "y": y}, KEY).sum()))
+    return jax.jit(updating(jax.grad(lambda params: loss(params, {"x": x, "y": y}, KEY).sum())))
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])

@@ -180,7 +180,11 @@ def in_transformations(loss, params):
 )
 def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
     model, examples = (MODELS | {"PyTorch": in_torch})[name]()
-    loss = jax.jit(lambda params: sum(jnp.sin(model.apply(params, examples["x"], k)).sum() for k in (None, job.KEY)))
+
+    @jax.jit
+    def loss(params):
+        return sum(jnp.sin(model.apply(job.for_key(params, key), examples["x"], key)).sum() for key in (None, job.KEY))
+
     first = job.first_of(model)
     method = algorithms.fedavg(
         local.sgd(models.cross_entropy(model), optax.sgd(0.1), batch_size=job.BATCH), client_map=clients.lanes(1)
@@ -199,7 +203,8 @@ def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
 
 
 def of_features(model, params, examples):
-    return sum(jnp.sin(model.features_and_logits(params, examples["x"], key)[0]).sum() for key in (None, job.KEY))
+    features = [model.features_and_logits(job.for_key(params, key), examples["x"], key)[0] for key in (None, job.KEY)]
+    return jnp.sin(jnp.stack(features)).sum()
 
 
 WRAPPED = {

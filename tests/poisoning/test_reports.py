@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from helpers.small_comparisons import caption_of, cells_of, compared
 
-from jfed import models, poisoning
+from jfed import messages, models, poisoning
 from jfed.experiment._attacks import checks
 
 RNG = np.random.default_rng(0)
@@ -109,7 +109,8 @@ def test_a_filter_can_be_tuned_against_a_rule_that_is_none(tmp_path):
 @pytest.mark.slow
 def test_messages_that_overflow_are_shown_as_dropped_and_not_as_passed(tmp_path):
     overflow = poisoning.Attack(update=lambda update, attacker: jax.tree.map(lambda x: x + jnp.inf, update))
-    result = compared(["fedavg"], tmp_path, **IMAGES, attack=overflow, attackers=2, aggregator="multi_krum")
+    with pytest.warns(messages.Diverged, match="an update was dropped"):
+        result = compared(["fedavg"], tmp_path, **IMAGES, attack=overflow, attackers=2, aggregator="multi_krum")
     head, _, row = (
         [field.strip() for field in line.split("|")] for line in result.table(style="markdown").splitlines()[:3]
     )
