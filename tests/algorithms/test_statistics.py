@@ -206,7 +206,7 @@ def test_no_penalty_adds_to_the_gradient_of_statistics(name):
     params = START | {"w": jnp.array([1.0, -3.0])}
     gradient = jax.jit(sum_and_gradient(lambda p: (loss(p), None)))(params)[1]
     np.testing.assert_allclose(gradient["seen"].value, share * 0.5 * (START["seen"].value - ROW), rtol=1e-6)
-    np.testing.assert_allclose(gradient["w"], jax.grad(lambda w: loss(params | {"w": w}))(params["w"]), rtol=1e-5)
+    np.testing.assert_allclose(gradient["w"], in_step()(jax.grad(loss))(params)["w"], rtol=1e-5)
 
 
 def test_two_views_in_one_batch_are_measured_with_their_mask():
