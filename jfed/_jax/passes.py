@@ -144,6 +144,18 @@ def rewrite(program: ClosedJaxpr, rule: Callable[[JaxprEqn], JaxprEqn]) -> Close
     return within(program)
 
 
+def for_vmap(program: ClosedJaxpr) -> ClosedJaxpr:
+    """Within a `shard_map`, a convolution's gradient names a sharding of no axis, for which `vmap` has no rule."""
+
+    def rule(eqn: JaxprEqn) -> JaxprEqn:
+        sharding = eqn.params.get("out_sharding") if eqn.primitive is jax.lax.conv_general_dilated_p else None
+        if sharding is None or sharding.mesh.explicit_axes:
+            return eqn
+        return eqn.replace(params=eqn.params | {"out_sharding": None})
+
+    return rewrite(program, rule) if "conv_general_dilated" in bodies.primitives(program.jaxpr) else program
+
+
 def as_call(eqn: JaxprEqn, compiled: Callable) -> JaxprEqn:
     """Replaces an operation by the call of a function of `jax.jit` with the same operands and results."""
     with source_info_util.user_context(eqn.source_info.traceback):  # so that it keeps the model's line

@@ -16,7 +16,7 @@ from jax.interpreters import ad, batching, mlir
 from jax.interpreters import partial_eval as pe
 
 from jfed._base import _marks
-from jfed._jax import bodies, compatibility, programs
+from jfed._jax import bodies, compatibility, passes, programs
 from jfed._programs import _dependence
 from jfed._reverse import linear, mending, opening, reads
 from jfed._reverse.linear import chosen, replaced
@@ -175,7 +175,7 @@ def _batch(axis: Any, operands: Sequence, axes: Sequence, *, call_jaxpr: ClosedJ
     if all(at is None for at in (*axes, *result_axes)):
         return primitive.bind(*operands, call_jaxpr=call_jaxpr), result_axes
     options = {"axis_name": axis.name, "axis_size": axis.size, "spmd_axis_name": axis.spmd_name}
-    mapped = jax.vmap(jaxpr_as_fun(call_jaxpr), tuple(axes), result_axes, **options)
+    mapped = jax.vmap(jaxpr_as_fun(passes.for_vmap(call_jaxpr)), tuple(axes), result_axes, **options)
     return programs.computed_by(bound, lambda: mapped(*operands)), result_axes
 
 

@@ -14,7 +14,7 @@ from helpers.cases import cases
 from helpers.derivatives import check_forward, check_reverse, differences, moved
 from helpers.float64 import enable_x64
 
-from jfed import algorithms, clients, data, local, mesh, models, sampling, statistics
+from jfed import _reverse, algorithms, clients, data, local, mesh, models, sampling, statistics
 
 ROWS, IMAGES, TOKENS = job.examples_of((5,)), job.examples_of((8, 8, 3)), job.examples_of((4,), (4,))
 WIDE = {"dtype": jnp.float64, "param_dtype": jnp.float64}
@@ -233,3 +233,17 @@ def test_disable_jit_changes_no_gradient():
     with jax.disable_jit():
         found = jax.grad(tested)(0.1)
     np.testing.assert_allclose(found, jax.jit(jax.grad(tested))(0.1), rtol=1e-9)
+
+
+def test_rates_are_mapped_over_a_convolution_on_each_device():
+    images = np.random.default_rng(0).normal(size=(2, 2, 1, 3, 3))
+
+    def kernel(rate):
+        def gradient(x):
+            return jax.grad(lambda w: jnp.sin(rate * jax.lax.conv(x, w, (1, 1), "VALID")).sum())(jnp.ones((1, 1, 2, 2)))
+
+        return _reverse.call(lambda: jax.vmap(gradient)(images))
+
+    rates, over = jnp.arange(4.0), {"mesh": mesh.make((2,), ("rates",)), "in_specs": jax.P("rates")}
+    found = jax.jit(mesh.shard_map(jax.vmap(kernel), **over, out_specs=jax.P("rates")))(rates)
+    np.testing.assert_allclose(found, jax.jit(jax.vmap(kernel))(rates))
