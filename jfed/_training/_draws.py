@@ -26,6 +26,13 @@ class Drawing(metaclass=abc.ABCMeta):  # noqa: B024
     """States of random transforms. Their classes `register` here, and have a `generator`, which is a name."""
 
 
+class Apart(metaclass=abc.ABCMeta):  # noqa: B024
+    """States of transforms that give each transform within them its own numbers. Their classes `register` here."""
+
+
+Apart.register(_keys.Seeded)
+
+
 class Draws(NamedTuple):
     """The state of a random compressor."""
 
@@ -123,4 +130,4 @@ def _count(state: Any, generator: str) -> int:
     masked = [_count(part, generator) for part in parts if isinstance(part, optax.MaskedState)]
     others = sum(_count(part, generator) for part in parts if not isinstance(part, optax.MaskedState))
     count = others + (sum(masked) if generator == NOISE and isinstance(state, tuple) else max(masked, default=0))
-    return min(count, 1) if isinstance(state, _keys.Seeded) else count  # which numbers those within it
+    return min(count, 1) if isinstance(state, Apart) else count

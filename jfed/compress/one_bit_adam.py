@@ -23,6 +23,7 @@ from jfed import tree
 from jfed._base import _origins, _tangents, _validate
 from jfed._base._axis import cut, differing, names_of, typed_like, varying_axes
 from jfed._distributed import _explicit
+from jfed._training import _draws
 from jfed.compress import _scheduled, _sharded
 from jfed.compress._wire import own_key, two_shots
 from jfed.compress.feedback import FeedbackState, error_feedback
@@ -39,6 +40,9 @@ class OneBitAdamState(NamedTuple):
     nu: Tree  # v, shaped as params, at least float32; frozen after the warm-up
     worker: FeedbackState  # residual [n, c]: compression errors of this worker's momentum, by chunk
     server: FeedbackState  # residual [c]: compression errors of the mean of the chunk that this worker serves
+
+
+_draws.Apart.register(OneBitAdamState)
 
 
 @_origins.recorded

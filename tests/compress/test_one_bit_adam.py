@@ -122,7 +122,6 @@ def test_a_number_without_a_gradient_stays():
     assert all(jnp.all(u[..., 1:] != 0) for u in jax.tree.leaves(updates))
 
 
-@pytest.mark.slow
 def test_compressors_that_draw_take_a_key():
     g = gradients(8)
     draws = one_bit_adam(0.1, warmup=3, axis_name="workers", compressor=compress.quantize(8, per=4))

@@ -245,5 +245,5 @@ def test_rates_are_mapped_over_a_convolution_on_each_device():
         return _reverse.call(lambda: jax.vmap(gradient)(images))
 
     rates, over = jnp.arange(4.0), {"mesh": mesh.make((2,), ("rates",)), "in_specs": jax.P("rates")}
-    found = jax.jit(mesh.shard_map(jax.vmap(kernel), **over, out_specs=jax.P("rates")))(rates)
+    found = jax.jit(mesh.shard_map(**over, out_specs=jax.P("rates"))(jax.vmap(kernel)))(rates)
     np.testing.assert_allclose(found, jax.jit(jax.vmap(kernel))(rates))
