@@ -59,7 +59,7 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """
 
     def check(program: ClosedJaxpr) -> bool:
-        _updates.check_step(program, _measure.__name__)
+        _updates.check_step(program, "_measure")
         return False
 
     @functools.wraps(step)

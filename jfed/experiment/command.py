@@ -104,6 +104,19 @@ def compare(arguments: Sequence[str]) -> None:
     own = {field.name for field in dataclasses.fields(Compare)} | {"help"}
     flags = _parser.flags(arguments)
     command = _parser.parsed(Compare, _parser.words(flag for flag in flags if flag.name in own), "jfed compare")
+
+    def main() -> None:
+        given = _values_of(flags, command, own)
+        is_job = bool(given.keys() & {"job", "seed"})
+        with _joining.joined(given.pop("join_cluster", False), "the command has --job or --seed" if is_job else None):
+            with _stopwatch.running(in_command=True):
+                _compare(given)
+
+    script.as_script(main)
+
+
+def _values_of(flags: Sequence[_parser.Flag], command: Compare, own: set[str]) -> Values:
+    """The words of each option; those that `command` has parsed have its values."""
     given: Values = {}
     for flag in flags:
         if flag.name in own and not isinstance(getattr(command, flag.name), tuple):
@@ -117,14 +130,7 @@ def compare(arguments: Sequence[str]) -> None:
         earlier = [] if flag.name in names(last_counts=True) else given.get(flag.name, [])
         values = flag.values if flag.values or flag.name in own else ["True"]
         given[flag.name] = earlier + [word for word in values if word not in earlier]
-
-    def main() -> None:
-        is_job = bool(given.keys() & {"job", "seed"})
-        with _joining.joined(given.pop("join_cluster", False), "the command has --job or --seed" if is_job else None):
-            with _stopwatch.running(in_command=True):
-                _compare(given)
-
-    script.as_script(main)
+    return given
 
 
 def list_names(arguments: Sequence[str]) -> None:

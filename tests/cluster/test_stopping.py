@@ -95,7 +95,7 @@ def test_all_processes_save_the_last_row_and_resume_to_the_same_bits(name, tmp_p
 
 @pytest.mark.slow
 def test_processes_with_runs_of_their_own_all_save_them_if_one_is_stopped(tmp_path):
-    running = tasks(*COMPARE, "--rounds", 10**6, "--every", 5, "--out", tmp_path)
+    running = tasks(*COMPARE[:-4], "--seeds", 2, "--rounds", 10**6, "--every", 5, "--out", tmp_path)
     seeds = [tmp_path / "fedavg" / f"seed_{seed}" for seed in range(2)]
     until(lambda: all(has_rows(seed, 3) for seed in seeds))
     running[0].terminate()
