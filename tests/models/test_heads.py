@@ -137,7 +137,7 @@ def test_a_model_that_names_no_head_has_the_features_and_gradients_of_one_that_n
             features, logits = model.features_and_logits(params, IMAGES, KEY, jnp.array([True, True, False]))
             return jnp.sum(features**2) + jnp.sum(jnp.sin(logits)), (features, logits)
 
-        return jax.jit(jax.grad(loss, has_aux=True))(declared.init(KEY))
+        return jax.jit(updating(jax.grad(loss, has_aux=True)))(declared.init(KEY))
 
     # BatchNorm undoes the scale of the kernel before it, so that kernel's gradient is a difference of large terms.
     problem.close(results(make()), results(declared), 1e-4)
