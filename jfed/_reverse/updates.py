@@ -19,8 +19,8 @@ _UPDATE = "jfed_update_of_statistics"
 _UNDECLARED = (
     "jax.grad: the model trains with running statistics, whose gradient is their update only in a declared step. To "
     "train, decorate the function that takes the gradient with @jfed.statistics.updating, and wrap its optimizer in "
-    "statistics.with_running_statistics. For a derivative, call the model without a key, or on "
-    "jfed.tree.with_running(params, of=jax.lax.stop_gradient(params))."
+    "statistics.with_running_statistics. For a derivative, call the model without a key, or take jax.jacfwd; "
+    "jfed.tree.with_running(params, of=jax.lax.stop_gradient(params)) treats the statistics as constants."
 )
 
 SUMS = frozenset({"add", "add_any", "psum", "psum_invariant", "reduce_sum", "scatter-add"})

@@ -82,6 +82,8 @@ def function_of(name, client_map, request, **options):
     if client_map == "a GPU's default":
         request.getfixturevalue("pretended_gpu")
     model, examples = MODELS[name]()
+    if name.startswith("Equinox"):  # whose training reads the statistics, where its gradient is refused
+        options = {"objective": job.in_evaluation} | options
     return functools.partial(job.after_training, model, job.first_of(model), examples, MAPS[client_map](), **options)
 
 
@@ -180,10 +182,11 @@ def in_transformations(loss, params):
 )
 def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
     model, examples = (MODELS | {"PyTorch": in_torch})[name]()
+    keys = [None] if name.startswith("Equinox") else [None, job.KEY]
 
     @jax.jit
     def loss(params):
-        return sum(jnp.sin(model.apply(job.for_key(params, key), examples["x"], key)).sum() for key in (None, job.KEY))
+        return sum(jnp.sin(model.apply(job.for_key(params, key), examples["x"], key)).sum() for key in keys)
 
     first = job.first_of(model)
     method = algorithms.fedavg(
