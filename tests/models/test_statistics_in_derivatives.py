@@ -196,7 +196,7 @@ def test_a_declared_step_may_average_gradients_and_take_several_steps():
 
 @pytest.mark.parametrize("declared", cases(lambda step: step, further=[statistics.updating]))
 def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declaration(declared):
-    def up(first, last, context, client):  # sends the new running mean in the place of a bias
+    def up(first, last, context, client):  # sends the new running mean as the change of a bias
         trained = client.fold(lambda params, batch: declared(step)(params, batch["x"]), first, first, batch_size=8)
         message = optax.tree.zeros_like(first)
         message["params"]["Dense_0"]["bias"] = -mean_of(trained)
