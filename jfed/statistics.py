@@ -12,25 +12,23 @@ a model in training is refused, since it could be meant either way.
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import optax
-from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _reverse
 from jfed._base import _axis, _tracing
-from jfed._base._running import Running, beside_statistics, in_step, is_running
+from jfed._base._running import Label, Running, beside_statistics, in_step, is_running
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed._programs import _pruning
+from jfed._reverse import steps as _steps
 from jfed._reverse import updates as _updates
 from jfed.core import Tree
 
 __all__ = ["Auxiliary", "Running", "is_running", "measure", "scale", "updating", "vjp", "with_running_statistics"]
-
-_CHANGE = "jfed_change_of_statistics"
 
 
 class Auxiliary(NamedTuple):
@@ -47,7 +45,8 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """Declares a training step of your own, within which the gradient at running statistics is their update.
 
     jfed's methods need no such declaration. The step must be pure, as for `jax.jit`. A derivative through it is its
-    finite difference, as that through a round.
+    finite difference, as that through a round. A step that sums or scales an update, other than to average it, is
+    refused, as is one with a plain optimizer.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating
@@ -59,7 +58,7 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """
 
     def check(program: ClosedJaxpr) -> bool:
-        _updates.check_step(program, "_measure")
+        _steps.check_declared(program, "_measure")
         return False
 
     @functools.wraps(step)
@@ -126,15 +125,15 @@ def _mean_over_devices(change: jax.Array, old: jax.Array) -> jax.Array:
 
 def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree, Tree, Tree]:
     change, typed_zeros = residuals
-    if _tracing.now().counts_passes:  # a layer that a pass does not use has no change
+    pulled = _tracing.now().pulls_statistics
+    if pulled is None:
+        return output, Label.UPDATE.on(change), None
+    if pulled == "sums":
+        return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
+    if pulled == "counts":  # a layer that a pass does not use has no change
         change = jax.tree.map(lambda x: jnp.where(jnp.any(x != 0), jnp.ones_like(x), x), change)
-    if _tracing.now().labels_statistics:
-        change = jax.tree.map(lambda x: checkpoint_name(x, _CHANGE), change)
-        # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
-        return output, change, None
-    if _tracing.now().axes_of_step is not None:
-        return output, _updates.labelled(change), None
-    return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
+    # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
+    return output, Label.CHANGE.on(change), None
 
 
 _measure.defvjp(_measure_forward, _measure_backward)
@@ -165,21 +164,26 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     if not any(map(is_running, jax.tree.leaves(primals, is_leaf=is_running))):
         return result, summed, *aux
 
-    @in_step()
     def pull(cotangent: Tree) -> tuple:
-        gradients = summed(cotangent)
+        is_checked = _tracing.now().is_in_step and _tracing.now().pulls_statistics is None
+        gradients, totals = averaged(cotangent)
+        return _with_statistics(gradients, Label.UPDATE.on(totals) if is_checked else totals)
+
+    @in_step()
+    def averaged(cotangent: Tree) -> tuple[Tree, list[jax.Array]]:
+        with _tracing.changed(pulls_statistics="sums"):
+            gradients = summed(cotangent)
         totals = _statistics(gradients)
-        with _tracing.changed(counts_passes=True):
-            counting, reads_cotangent = _backward_pass(summed, cotangent)
+        counting, reads_cotangent = _backward_pass(summed, cotangent, "counts")
         if reads_cotangent:  # the loss itself has a slope at the statistics, or is a call that hides whether it has
-            changes = _pruning.labelled_terms(_backward_pass(summed, cotangent)[0], _CHANGE)
+            changes = _pruning.labelled_terms(_backward_pass(summed, cotangent, "terms")[0], Label.CHANGE)
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
         # With one pass and no penalty, the program stays that of `jax.vjp`.
-        if bodies.primitives(counting.jaxpr) & _updates.SUMS:
+        if bodies.primitives(counting.jaxpr) & _steps.SUMS:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
-        return _with_statistics(gradients, totals)
+        return gradients, totals
 
     return result, pull, *aux
 
@@ -199,14 +203,14 @@ def _with_statistics(tree: Tree, leaves: list[jax.Array]) -> Tree:
     return jax.tree.map(one, tree, is_leaf=is_running)
 
 
-def _backward_pass(pull: Callable, cotangent: Tree) -> tuple[ClosedJaxpr, bool]:
+def _backward_pass(pull: Callable, cotangent: Tree, pulled: Literal["terms", "counts"]) -> tuple[ClosedJaxpr, bool]:
     """`_needed` for the gradients at running statistics, with labels on the changes that `measure` gives."""
-    with _tracing.changed(labels_statistics=True):
+    with _tracing.changed(pulls_statistics=pulled):
         return _needed(lambda cotangent: _statistics(pull(cotangent)), cotangent)
 
 
 def _counts(counting: ClosedJaxpr) -> list[jax.Array]:
-    return [x.array for x in _pruning.labelled_terms(counting, _CHANGE)]
+    return [x.array for x in _pruning.labelled_terms(counting, Label.CHANGE)]
 
 
 def _needed(function: Callable, *args: Tree) -> tuple[ClosedJaxpr, bool]:
@@ -222,7 +226,9 @@ def scale(gradient: Tree, factor: jax.Array | float) -> Tree:
     """
 
     def one(node: Tree) -> Tree:
-        return jax.tree.map(lambda x: (x * factor).astype(x.dtype), node) if is_running(node) else node
+        return (
+            Label.WEIGHED.on(jax.tree.map(lambda x: (x * factor).astype(x.dtype), node)) if is_running(node) else node
+        )
 
     return jax.tree.map(one, gradient, is_leaf=is_running)
 

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jfed._base import _tracing
 from jfed._base._running import in_step
 from jfed._host import _xla_cpu
 from jfed._programs import _inventory
@@ -213,7 +214,8 @@ def sum_and_gradient(total: Callable) -> Callable:
         params, *others = args
         if has_running(params):
             value, pull, (near, *found) = vjp(lambda params: divided(params, *others), params, has_aux=True)
-            (gradient,) = pull(jnp.ones_like(value))
+            with _tracing.changed(pulls_statistics="sums"):  # spares every round the check of a user's step
+                (gradient,) = pull(jnp.ones_like(value))
         else:
             (_, (near, *found)), gradient = jax.value_and_grad(divided, has_aux=True)(*args)
         if near is not None:

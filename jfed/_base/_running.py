@@ -1,12 +1,14 @@
 """The node of running statistics, which `jfed.statistics` offers, and the optimizers of jfed's own training."""
 
 import contextlib
+import enum
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from jax.ad_checkpoint import checkpoint_name
 
 from jfed._base import _tracing
 from jfed.core import Tree
@@ -30,6 +32,19 @@ def is_running(node: Any) -> bool:
     return isinstance(node, Running)
 
 
+class Label(enum.StrEnum):
+    """The names by which an update of running statistics is found in a program."""
+
+    CHANGE = "jfed_change_of_statistics"  # of one pass, which `statistics.vjp` counts
+    UPDATE = "jfed_update_of_statistics"  # in the user's hands, from where a step is checked
+    WEIGHED = "jfed_weighed_update"  # by `statistics.scale`
+    PASSED = "jfed_passed_update"  # by the optimizer
+
+    def on(self, arrays: Tree) -> Tree:
+        """The same arrays with this label."""
+        return jax.tree.map(lambda x: checkpoint_name(x, self.value), arrays)
+
+
 @contextlib.contextmanager
 def in_step() -> Iterator[None]:
     """Within this block or decorator, the gradient at running statistics is their update."""
@@ -50,7 +65,7 @@ def beside_statistics(optimizer: optax.GradientTransformation) -> optax.Gradient
         with in_step():  # `optimizer` may be one of `with_running_statistics`
             moved, state = optimizer.update(weights, state, params, **extra_args)
         steps = jax.tree.map(
-            lambda old, new: jax.tree.map(jnp.negative, old) if is_running(old) else new,
+            lambda old, new: Label.PASSED.on(jax.tree.map(jnp.negative, old)) if is_running(old) else new,
             updates,
             moved,
             is_leaf=is_running,

@@ -6,7 +6,7 @@ It is one context of JAX, so `jax.jit` keeps the traces of different values apar
 import contextlib
 import contextvars
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 
@@ -35,8 +35,7 @@ class Tracing(NamedTuple):
     is_quiet: bool = False  # the user's code prints nothing
     labels_layers: bool = False
     labels_noise: bool | str = False
-    labels_statistics: bool = False  # the changes of running statistics, so that `vjp` can find them
-    counts_passes: bool = False  # over running statistics
+    pulls_statistics: Literal["sums", "terms", "counts"] | None = None  # which of their changes `statistics.vjp` needs
 
     anew: object = None  # a new object, for a function that closes over traced values
 

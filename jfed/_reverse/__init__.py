@@ -10,7 +10,8 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
               `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
     closures  refuses a `stop_gradient` that `jax.jvp` hides from that
-    updates   refuses a gradient at running statistics that is neither a derivative for certain nor a right update
+    updates   refuses a gradient at running statistics that could be mistaken for their update
+    steps     refuses a step that does not move them by their mean update
     modes     a forward mode for a function with a backward pass of its own
     zeros     keeps the NaN of a dropped client, or of a branch that is not taken, out of a backward pass
     extremes  `pmax` and `pmin` with a derivative
@@ -27,10 +28,12 @@ from jfed._reverse.call import call, calling
 from jfed._reverse.closures import check_tangents
 from jfed._reverse.mending import constant_for_optimizers, for_optimizers, read_statistics
 from jfed._reverse.modes import in_both_modes
+from jfed._reverse.steps import check_round
 
 __all__ = [
     "call",
     "calling",
+    "check_round",
     "check_tangents",
     "constant_for_optimizers",
     "for_optimizers",

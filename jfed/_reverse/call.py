@@ -25,31 +25,40 @@ from jfed.core import Tree
 
 _KEPT = 2  # times the bytes of a call's results, up to which those of a part are kept
 
+type Check = Callable[[ClosedJaxpr], None]
 
-def call(function: Callable[[], Tree]) -> Tree:
+
+def call(function: Callable[[], Tree], check: Check = lambda program: None) -> Tree:
     """Returns `function()`, which `jax.grad` can go through even if it has loops of traced length.
+
+    If the function is traced, `check` sees its program first.
 
     >>> import jax.numpy as jnp
     >>> power = lambda x, n: call(lambda: jax.lax.fori_loop(0, n, lambda i, y: x * y, 1.0))
     >>> print(jax.jit(jax.grad(power))(2.0, 3))
     12.0
     """
+
+    def run(program: ClosedJaxpr) -> list[jax.Array]:
+        check(program)
+        return bound(program)
+
     if not compatibility.is_transformed():
         return function()
     if not jax.config.jax_disable_jit:
-        return programs.computed_by(bound, function)
+        return programs.computed_by(run, function)
     if not compatibility.is_differentiated():
         return function()
     with jax.disable_jit(False):  # the derivative needs the program
-        return programs.computed_by(bound, function)
+        return programs.computed_by(run, function)
 
 
-def calling[Function: Callable[..., Any]](function: Function) -> Function:
+def calling[Function: Callable[..., Any]](function: Function, check: Check = lambda program: None) -> Function:
     """The same function, whose calls are those of `call`."""
 
     @functools.wraps(function)
     def calling_fn(*args: Any, **kwargs: Any) -> Tree:
-        return call(lambda: function(*map(_entered, args), **{name: _entered(x) for name, x in kwargs.items()}))
+        return call(lambda: function(*map(_entered, args), **{key: _entered(x) for key, x in kwargs.items()}), check)
 
     return cast(Function, _marks.in_place_of(function, calling_fn))
 

@@ -5,26 +5,20 @@ from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
-from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import SymbolicZero
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
+from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed._base import _tangents, _validate
-from jfed._jax import bodies, compatibility, passes
 from jfed._reverse import linear
 from jfed.core import Tree
 
-_UPDATE = "jfed_update_of_statistics"
 _UNDECLARED = (
     "jax.grad: the model trains with running statistics, whose gradient is their update only in a declared step. To "
     "train, decorate the function that takes the gradient with @jfed.statistics.updating, and wrap its optimizer in "
     "statistics.with_running_statistics. For a derivative, call the model without a key, or take jax.jacfwd; "
     "jfed.tree.with_running(params, of=jax.lax.stop_gradient(params)) treats the statistics as constants."
 )
-
-SUMS = frozenset({"add", "add_any", "psum", "psum_invariant", "reduce_sum", "scatter-add"})
-"""The operations by which a backward pass adds up the updates of several passes."""
 
 
 def without_gradient_at(statistics: Tree, output: Tree) -> Tree:
@@ -70,52 +64,3 @@ _unusable.def_impl(_refuse)
 _unusable.def_abstract_eval(lambda x: x)
 mlir.register_lowering(_unusable, _refuse)
 batching.defvectorized(_unusable)
-
-
-def labelled(update: Tree) -> Tree:
-    """The update of one pass, which `check_step` then follows through the backward pass."""
-    return jax.tree.map(lambda x: checkpoint_name(x, _UPDATE), update)
-
-
-def check_step(program: ClosedJaxpr, measure: str) -> None:
-    """Refuses a step that calls the `custom_vjp` named `measure` but takes no gradient, or that adds to an update."""
-    backward = {id(eqn) for eqn in _backward_operations(program.jaxpr)}
-    if not backward and any(call.name == measure for call in bodies.find(program.jaxpr, bodies.CustomVjp)):
-        raise ValueError(
-            "statistics.updating: the step runs a model in training, but takes no gradient, so the running statistics "
-            "would not change. Decorate the function that calls jax.grad, not the loss."
-        )
-    passes.propagate(program, [], _Updates(backward))
-
-
-def _backward_operations(jaxpr: Jaxpr) -> list[JaxprEqn]:
-    found = []
-    for eqn in jaxpr.eqns:
-        if compatibility.was_transposed(eqn):
-            found += [eqn, *(inner for body in bodies.inner(eqn) for inner in bodies.equations(body))]
-        else:
-            found += [inner for body in bodies.inner(eqn) for inner in _backward_operations(body)]
-    return found
-
-
-class _Updates(passes.Analysis[bool]):
-    """Whether an array of a backward pass holds an update of running statistics."""
-
-    def __init__(self, backward: set[int]):
-        self._backward = backward
-
-    def constant(self, array: Any) -> bool:
-        return False
-
-    def join(self, first: bool, second: bool) -> bool:
-        return first or second
-
-    def operation(self, eqn: JaxprEqn, operands: list[bool]) -> list[bool]:
-        is_label = eqn.primitive.name == "name" and eqn.params["name"] == _UPDATE
-        reads_update = any(operands) and id(eqn) in self._backward
-        if reads_update and eqn.primitive.name in SUMS:
-            raise ValueError(
-                "statistics.updating: the loss runs a layer several times or has a penalty on its running statistics, "
-                "and jax.grad would add all that to their update. Take the gradient by jfed.statistics.vjp."
-            )
-        return [is_label or reads_update] * len(eqn.outvars)

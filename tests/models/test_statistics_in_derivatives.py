@@ -94,13 +94,15 @@ def on_a_mesh():
     return method.params(method.round(method.init(FIRST), X, KEY)[0])
 
 
-def by_a_gradient_of_ones_own():
+def by_a_gradient_of_ones_own(weighed=statistics.scale):
     def sums_of(shared, client, params, batch):
-        value, gradient = jax.value_and_grad(loss)(params, batch(0).examples)
-        return local.Sums(gradient, value, jnp.ones(()))
+        value, gradient = jax.value_and_grad(lambda params: 8 * loss(params, batch(0).examples))(params)
+        return local.Sums(weighed(gradient, 8), value, jnp.float32(8))
 
     work = local.sgd(loss_of_rows, optax.sgd(RATE), batch_size=8).remake(lambda _, optimizer: (sums_of, optimizer))
-    return local.train(work, FIRST, X, KEY)
+    method = algorithms.fedavg(work)
+    cohort = sampling.full(steps=work.steps)(data.population(X, [8]), KEY, 0)
+    return method.round(method.init(FIRST), cohort, KEY)[0].params
 
 
 def by_a_server_of_ones_own():
@@ -194,10 +196,9 @@ def test_a_declared_step_may_average_gradients_and_take_several_steps():
     assert jax.tree.structure(last) == jax.tree.structure(FIRST)
 
 
-@pytest.mark.parametrize("declared", cases(lambda step: step, further=[statistics.updating]))
-def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declaration(declared):
+def after_a_hook(step):
     def up(first, last, context, client):  # sends the new running mean as the change of a bias
-        trained = client.fold(lambda params, batch: declared(step)(params, batch["x"]), first, first, batch_size=8)
+        trained = client.fold(lambda params, batch: step(params, batch["x"]), first, first, batch_size=8)
         message = optax.tree.zeros_like(first)
         message["params"]["Dense_0"]["bias"] = -mean_of(trained)
         return message
@@ -207,8 +208,101 @@ def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declarat
     )
     method = algorithms.build(work, MODEL, up=up)
     cohort = sampling.full(steps=work.steps)(data.population({"x": X}, [8]), KEY, 0)
-    found = method.params(method.round(method.init(FIRST), cohort, KEY)[0])
-    np.testing.assert_allclose(found["params"]["Dense_0"]["bias"], MEAN / 2, rtol=1e-4)
+    return method.params(method.round(method.init(FIRST), cohort, KEY)[0])["params"]["Dense_0"]["bias"]
+
+
+@pytest.mark.parametrize("declared", cases(lambda step: step, further=[statistics.updating]))
+def test_a_step_within_a_round_updates_the_statistics_with_or_without_a_declaration(declared):
+    np.testing.assert_allclose(after_a_hook(declared(step)), MEAN / 2, rtol=1e-4)
+
+
+def stepping(gradient, optimizer=OPTIMIZER):
+    def step(params, x):
+        return optax.apply_updates(params, optimizer.update(gradient(params, x), optimizer.init(params), params)[0])
+
+    return step
+
+
+def by_vjp(params, x):
+    return statistics.vjp(lambda params: twice(params, x), params)[1](1.0)[0]
+
+
+def summed(params, x):
+    def add(total, x):
+        return optax.tree.add(total, jax.grad(loss)(params, x)), None
+
+    return jax.lax.scan(add, optax.tree.zeros_like(params), x.reshape(2, 4, 3))[0]
+
+
+def of_scaled_loss(params, x):
+    return jax.grad(lambda params: 1024 * loss(params, x))(params)
+
+
+CLIP = optax.clip_by_global_norm(0.01)
+WRONG_STEPS = {
+    "sgd": (stepping(jax.grad(loss), optax.sgd(RATE)), "Wrap the whole optimizer"),
+    "adamw": (stepping(jax.grad(loss), optax.adamw(RATE)), "Wrap the whole optimizer"),
+    "by_hand": (lambda params, x: plain_step(params), "Wrap the whole optimizer"),
+    "mean": (stepping(lambda *a: optax.tree.scale(0.5, summed(*a)), optax.sgd(RATE)), "Wrap the whole optimizer"),
+    "sum": (stepping(summed), "Average the gradients"),
+    "scaled_loss": (stepping(lambda *a: optax.tree.scale(1 / 1024, of_scaled_loss(*a))), "scaled with the gradient"),
+    "clipped": (stepping(jax.grad(loss), optax.chain(CLIP, OPTIMIZER)), "Clip within"),
+    "twice": (stepping(jax.grad(twice)), r"by jfed\.statistics\.vjp"),
+    "vjp": (stepping(by_vjp, optax.sgd(RATE)), "Wrap the whole optimizer"),
+}
+RIGHT_STEPS = {
+    "mean": stepping(lambda *a: optax.tree.scale(0.5, summed(*a))),
+    "sum": stepping(lambda *a: statistics.scale(summed(*a), 1 / 2)),
+    "scaled_loss": stepping(lambda *a: optax.tree.scale(1 / 1024, statistics.scale(of_scaled_loss(*a), 1024))),
+    "clipped": stepping(jax.grad(loss), statistics.with_running_statistics(optax.chain(CLIP, optax.adamw(RATE)))),
+    "vjp": stepping(by_vjp),
+    "multi_steps": stepping(jax.grad(loss), optax.MultiSteps(OPTIMIZER, 1)),
+    "subtracted": lambda params, x: optax.tree.sub(params, jax.grad(loss)(params, x)),
+}
+
+
+def in_a_loop(step):
+    return lambda _, x: jax.lax.fori_loop(0, 2, lambda _, params: jax.jit(step)(params, x), MODEL.init(KEY))
+
+
+@pytest.mark.parametrize("around", cases(lambda step: step, further=[in_a_loop]))
+@pytest.mark.parametrize("name", WRONG_STEPS)
+def test_a_declared_step_that_changes_an_update_is_refused(name, around):
+    step, fix = WRONG_STEPS[name]
+    with pytest.raises(ValueError, match=fix):
+        statistics.updating(around(step))(FIRST, X)
+
+
+@pytest.mark.parametrize("name", cases("scaled_loss", further=[name for name in RIGHT_STEPS if name != "scaled_loss"]))
+def test_the_fixes_of_those_refusals_move_the_statistics_by_their_update(name):
+    np.testing.assert_allclose(mean_of(jax.jit(statistics.updating(RIGHT_STEPS[name]))(FIRST, X)), MEAN / 2, rtol=1e-4)
+
+
+@pytest.mark.parametrize("name", cases("twice", further=[name for name in WRONG_STEPS if name != "twice"]))
+def test_a_step_within_a_round_that_changes_an_update_is_refused(name):
+    step, fix = WRONG_STEPS[name]
+    with pytest.raises(ValueError, match=fix):
+        after_a_hook(step)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RIGHT_STEPS)
+def test_a_right_step_within_a_round_is_not_refused(name):
+    np.testing.assert_allclose(after_a_hook(RIGHT_STEPS[name]), MEAN / 2, rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_a_hook_that_drops_the_updates_may_run_several_passes():
+    def of_weights(params, x):
+        return tree.with_running(plain_step(params, twice), of=params)
+
+    assert not after_a_hook(of_weights).any()
+
+
+@pytest.mark.slow
+def test_sums_of_ones_own_that_do_not_weigh_the_update_are_refused():
+    with pytest.raises(ValueError, match=r"first call jfed\.statistics\.scale"):
+        by_a_gradient_of_ones_own(lambda gradient, count: gradient)
 
 
 def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():

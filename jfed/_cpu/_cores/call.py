@@ -53,7 +53,7 @@ def entered(round_fn: Callable) -> Callable:
         with _running.in_step():
             return round_fn(*args, **kwargs)
 
-    reversible = _reverse.calling(as_step)
+    reversible = _reverse.calling(as_step, _reverse.check_round)
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:
