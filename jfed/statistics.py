@@ -109,12 +109,10 @@ def _measure(output: Tree, old: Tree, new: Tree) -> Tree:
     return output
 
 
-def _measure_forward(output: Tree, old: Tree, new: Tree) -> tuple[Tree, tuple[Tree, Tree]]:
+def _measure_forward(output: Tree, old: Tree, new: Tree) -> tuple[Tree, Tree]:
     # Second derivatives are those of the loss alone; the derivative of a round passes, see `_reverse.mending`.
     change = jax.lax.stop_gradient(jax.tree.map(lambda o, n: (o - n).astype(jnp.result_type(o)), old, new))
-    if not _axis.varying_axes(change):
-        return output, (change, None)
-    return output, (jax.tree.map(_mean_over_devices, change, old), jax.tree.map(jnp.zeros_like, new))
+    return output, jax.tree.map(_mean_over_devices, change, old)
 
 
 def _mean_over_devices(change: jax.Array, old: jax.Array) -> jax.Array:
@@ -123,17 +121,14 @@ def _mean_over_devices(change: jax.Array, old: jax.Array) -> jax.Array:
     return jax.lax.pmean(change, tuple(sorted(axes))) if axes else change
 
 
-def _measure_backward(residuals: tuple[Tree, Tree], output: Tree) -> tuple[Tree, Tree, Tree]:
-    change, typed_zeros = residuals
+def _measure_backward(change: Tree, output: Tree) -> tuple[Tree, Tree, None]:
     pulled = _tracing.now().pulls_statistics
-    if pulled is None:
-        return output, Label.UPDATE.on(change), None
-    if pulled == "sums":
-        return output, change, jax.tree.map(jnp.zeros_like, change) if typed_zeros is None else typed_zeros
     if pulled == "counts":  # a layer that a pass does not use has no change
         change = jax.tree.map(lambda x: jnp.where(jnp.any(x != 0), jnp.ones_like(x), x), change)
+    if pulled != "sums":
+        change = (Label.CHANGE if pulled else Label.UPDATE).on(change)
     # Zeros would flow on from `new` to `old`, and `vjp` would then count, and divide by 1, for a single pass too.
-    return output, Label.CHANGE.on(change), None
+    return output, change, None
 
 
 _measure.defvjp(_measure_forward, _measure_backward)

@@ -10,6 +10,7 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     mending   what changes before a derivative: each square root gets the derivative 0 at 0, also in optax, and a
               `stop_gradient` that has served a gradient within the function, as in a client's loss, stops nothing
     closures  refuses a `stop_gradient` that `jax.jvp` hides from that
+    codes     refuses a derivative that would end at the integers of a compressed message
     updates   refuses a gradient at running statistics that could be mistaken for their update
     steps     refuses a step that does not move them by their mean update
     modes     a forward mode for a function with a backward pass of its own

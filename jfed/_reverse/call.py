@@ -18,7 +18,7 @@ from jax.interpreters import partial_eval as pe
 from jfed._base import _marks
 from jfed._jax import bodies, compatibility, passes, programs
 from jfed._programs import _dependence
-from jfed._reverse import linear, mending, opening, reads
+from jfed._reverse import codes, linear, mending, opening, reads
 from jfed._reverse.linear import chosen, replaced
 from jfed._reverse.loops import Loop
 from jfed.core import Tree
@@ -80,6 +80,7 @@ def bound(program: ClosedJaxpr, *operands: Any) -> list[jax.Array]:
 def _jvp(primals: Sequence, tangents: Sequence, *, call_jaxpr: ClosedJaxpr) -> tuple[list, list]:
     varies = linear.are_given(tangents)
     program = mending.mended(call_jaxpr)
+    codes.check(program, varies)
     has_tangent = _have_tangents(program, varies)
 
     def function(*some: Any) -> tuple[list, list]:

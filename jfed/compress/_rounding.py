@@ -8,8 +8,8 @@ with that array among the `rest` of each node, and between devices by `delivered
 The derivative of a node that has lost its memory is refused. `decode` sees it arrive in the node's scale. A node
 without any float gets an empty one for that, if it is made directly under a derivative. One that is made in a program
 cannot know of a later derivative, so its codes refuse it themselves: if the function that made them was traced to its
-end and left the memory unread, or if a differentiated program is compiled that uses them. Outside of rounds, whose own
-code looks into messages, it suffices that the node was taken apart.
+end and left the memory unread, or if a differentiated program is compiled that uses them. Outside of rounds it suffices
+that the node was taken apart. A round's own code looks into messages, so `_reverse.codes` reads its program instead.
 """
 
 import dataclasses
@@ -24,6 +24,7 @@ from jax.interpreters import batching, mlir
 
 from jfed._base import _tangents, _tracing, _validate
 from jfed._jax import compatibility
+from jfed._reverse.codes import lost
 from jfed.compress._encoded import IF_TAKEN_APART, Encoded, is_encoded, nodes
 from jfed.core import Tree
 
@@ -129,7 +130,7 @@ def refusing_if_lost(message: Tree, updates: Tree) -> Tree:
         return rounds(node) and not _remembers(node) and not _has_floats(node)
 
     def refusing(node: Encoded) -> Encoded:
-        anew, source = _with_rest(node, node.rest), _tangents.refused(updates, _lost(node.decoder.name))
+        anew, source = _with_rest(node, node.rest), _tangents.refused(updates, lost(node.decoder.name))
         vars(anew)[_MEMORY] = _Memory(node.rest | {_UNROUNDED: source}, jax.tree.leaves(node.rest), _Reading())
         return anew
 
@@ -139,7 +140,7 @@ def refusing_if_lost(message: Tree, updates: Tree) -> Tree:
 def restored(node: Encoded, restore: Callable[[Encoded], Tree]) -> Tree:
     """What `restore` decodes of a node that is opened or has no memory, with the derivative of the node."""
     if not _is_open(node):
-        return restore(_as_sent(_tangents.refused(node, _lost(node.decoder.name))) if rounds(node) else node)
+        return restore(_as_sent(_tangents.refused(node, lost(node.decoder.name))) if rounds(node) else node)
     sent, unrounded, decoder = _as_sent(node), node.rest[_UNROUNDED], node.decoder
     if not callable(function := node.rounds):
         return _tangents.straight_through(restore(sent), unrounded)
@@ -206,20 +207,12 @@ def _changed(message: Tree, is_chosen: Callable[[Encoded], bool], change: Callab
     return jax.tree.map(one, message, is_leaf=is_encoded) if any(map(is_chosen, nodes(message))) else message
 
 
-def _lost(name: str) -> str:
-    return (
-        f"decode(message of {name}): the message cannot be differentiated, because its integer codes have passed "
-        "through jit, vmap, scan or jax.tree. Decode it in the same function that compresses it, and count its bytes "
-        "by compress.nbytes, or put jax.lax.stop_gradient around the update."
-    )
-
-
 def _refusing_codes(codes: Tree, unrounded: jax.Array, name: str, reading: _Reading) -> Tree:
     """The same codes, which a program cannot use if it differentiates the array that they were made of."""
 
     def rule(primals: tuple[list, list], tangents: tuple[list, list]) -> tuple[list, list]:
         if reading.is_due or reading.has_left:  # so the rule runs later than the function, as for that of a `jit`
-            raise ValueError(_lost(name))
+            raise ValueError(lost(name))
         return [_refusal.bind(x, name=name, is_used=False) for x in primals[0]], _tangents.no_tangents(primals[0])
 
     leaves, structure = jax.tree.flatten(codes)
@@ -233,7 +226,7 @@ def _if_used(used: list[bool], eqn: Any) -> tuple[list[bool], Any]:
 
 def _lowered(context: Any, codes: Any, *, name: str, is_used: bool) -> list:
     if is_used:
-        raise ValueError(_lost(name))
+        raise ValueError(lost(name))
     return [codes]
 
 

@@ -78,8 +78,7 @@ def decode(message: Tree) -> Tree:
     """Decompresses a message to the tree of arrays that it represents; leaves that are not `Encoded` stay unchanged.
 
     Derivatives pass straight through rounding, if a message is decoded in the function that has made it. If it has
-    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused. Within a round, jfed may miss
-    that for bfloat16 and `natural`, if the `jit` that returns the message also decodes it.
+    passed `jit`, `vmap`, `scan` or `tree.map` as integers, its derivative is refused.
 
     >>> from jfed import compress
     >>> halves = compress.top_k(0.5)

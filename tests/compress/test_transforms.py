@@ -336,6 +336,21 @@ def test_a_round_refuses_an_uplink_that_loses_the_derivative(name):
         jax.jit(jax.jacrev(in_rounds("uplink", link._replace(update=jax.jit(link.update)))))(0.1)
 
 
+@pytest.mark.parametrize("boundary", cases(jax.jit, further=[jax.checkpoint, lambda function: function]))
+@pytest.mark.parametrize("derivative", cases(jax.jacfwd, further=[jax.jacrev]))
+def test_a_round_refuses_codes_that_are_decoded_a_second_time_elsewhere(boundary, derivative):
+    def both(x):
+        message = sent(WITHOUT_FLOATS["bfloat16"](), x)
+        return compress.decode(message), jax.tree.map(jnp.copy, message)
+
+    def twice(x, params):
+        decoded, message = boundary(both)(x)
+        return (decoded + compress.decode(message)) / 2
+
+    with pytest.raises(ValueError, match="cannot be differentiated"):
+        jax.eval_shape(derivative(in_rounds("uplink", optax.stateless(twice))), 0.1)
+
+
 @pytest.mark.parametrize(
     ("place", "name"),
     cases(

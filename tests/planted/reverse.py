@@ -188,6 +188,13 @@ FAULTS = [
         "tests/models/test_statistics_in_derivatives.py -k within_a_round",
     ),
     Fault(
+        "updates: codes that a round decodes twice lose their derivative",
+        "jfed/_reverse/call.py",
+        "    codes.check(program, varies)\n",
+        "",
+        "tests/compress/test_transforms.py -k a_second_time",
+    ),
+    Fault(
         "updates: codes that are decoded and passed on lose their derivative",
         "jfed/compress/_rounding.py",
         "if reading.is_due or reading.has_left:",
