@@ -45,8 +45,8 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """Declares a training step of your own, within which the gradient at running statistics is their update.
 
     jfed's methods need no such declaration. The step must be pure, as for `jax.jit`. A derivative through it is its
-    finite difference, as that through a round. A step that sums or scales an update, other than to average it, is
-    refused, as is one with a plain optimizer.
+    finite difference, as that through a round. The step must hold the optimizer too, and is refused if its sums
+    and factors show that the statistics do not move by their mean update.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating

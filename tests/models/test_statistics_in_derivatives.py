@@ -9,8 +9,9 @@ import numpy as np
 import optax
 import pytest
 from helpers.cases import cases
+from jax.flatten_util import ravel_pytree
 
-from jfed import algorithms, data, local, mesh, models, parallel, sampling, statistics, tree
+from jfed import algorithms, compress, data, local, mesh, models, parallel, sampling, statistics, tree
 from jfed.parallel import conjugate
 from jfed.privacy import attacks
 
@@ -22,6 +23,12 @@ class Net(nn.Module):
     @nn.compact
     def __call__(self, x, train):
         return jnp.sin(nn.BatchNorm(not train, momentum=0.5)(nn.Dense(2)(x))).sum(-1)
+
+
+class Classifier(nn.Module):
+    @nn.compact
+    def __call__(self, x, train):
+        return nn.Dense(2)(nn.BatchNorm(not train)(nn.Dense(2)(x)))
 
 
 MODEL = models.from_linen(Net(), X)
@@ -238,6 +245,22 @@ def of_scaled_loss(params, x):
     return jax.grad(lambda params: 1024 * loss(params, x))(params)
 
 
+def mean_of_two(params, x):
+    return jax.tree.map(lambda x: x.mean(0), jax.vmap(jax.grad(loss), (None, 0))(params, x.reshape(2, 4, 3)))
+
+
+def on_one_vector(params, x):
+    flat, restore = ravel_pytree(params)
+    return restore(flat - RATE * ravel_pytree(jax.grad(loss)(params, x))[0])
+
+
+def sharpness_aware(params, x):
+    first = jax.grad(loss)(params, x)
+    second = jax.grad(loss)(optax.tree.add_scale(params, 0.05 / optax.tree.norm(first), first), x)
+    return tree.with_running(second, of=first)
+
+
+FEEDBACK = optax.chain(compress.error_feedback(compress.top_k(1.0)), compress.decoded(), OPTIMIZER)
 CLIP = optax.clip_by_global_norm(0.01)
 WRONG_STEPS = {
     "sgd": (stepping(jax.grad(loss), optax.sgd(RATE)), "Wrap the whole optimizer"),
@@ -246,8 +269,11 @@ WRONG_STEPS = {
     "mean": (stepping(lambda *a: optax.tree.scale(0.5, summed(*a)), optax.sgd(RATE)), "Wrap the whole optimizer"),
     "sum": (stepping(summed), "Average the gradients"),
     "scaled_loss": (stepping(lambda *a: optax.tree.scale(1 / 1024, of_scaled_loss(*a))), "scaled with the gradient"),
-    "clipped": (stepping(jax.grad(loss), optax.chain(CLIP, OPTIMIZER)), "Clip within"),
+    "clipped": (stepping(jax.grad(loss), optax.chain(CLIP, OPTIMIZER)), "also its clipping"),
     "twice": (stepping(jax.grad(twice)), r"by jfed\.statistics\.vjp"),
+    "mean_clipped": (stepping(mean_of_two, optax.chain(CLIP, OPTIMIZER)), "also its clipping"),
+    "rate_outside": (stepping(jax.grad(loss), optax.chain(OPTIMIZER, optax.scale(0.5))), "all links"),
+    "flat": (on_one_vector, "Wrap the whole optimizer"),
     "vjp": (stepping(by_vjp, optax.sgd(RATE)), "Wrap the whole optimizer"),
 }
 RIGHT_STEPS = {
@@ -257,7 +283,11 @@ RIGHT_STEPS = {
     "clipped": stepping(jax.grad(loss), statistics.with_running_statistics(optax.chain(CLIP, optax.adamw(RATE)))),
     "vjp": stepping(by_vjp),
     "multi_steps": stepping(jax.grad(loss), optax.MultiSteps(OPTIMIZER, 1)),
-    "subtracted": lambda params, x: optax.tree.sub(params, jax.grad(loss)(params, x)),
+    "subtracted": lambda params, x: optax.tree.sub(params, mean_of_two(params, x)),
+    "sam": stepping(sharpness_aware),
+    "feedback": stepping(jax.grad(loss), FEEDBACK),
+    "masked": stepping(lambda *a: jax.tree.map(lambda x: x * jnp.isfinite(x).all(), jax.grad(loss)(*a))),
+    "token": lambda params, x: (jax.lax.after_all(jax.lax.create_token()), step(params, x))[1],
 }
 
 
@@ -314,6 +344,31 @@ def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():
     np.testing.assert_allclose(mean_of(jax.jit(averaged)(FIRST, X)), -MEAN / 2, rtol=1e-4)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("check_vma", [True, False])
+def test_a_sum_over_devices_or_over_batches_before_their_mean_is_refused(check_vma):
+    def on_devices(gradient):
+        specs = {"in_specs": (jax.P("data"), jax.P()), "out_specs": jax.P("data"), "check_vma": check_vma}
+        step = statistics.updating(lambda params, x: stepping(gradient)(jax.tree.map(lambda x: x[0], params), x))
+        copies = jax.tree.map(lambda x: jnp.stack([x, x]), FIRST)
+        return jax.eval_shape(jax.shard_map(step, mesh=mesh.make((2,), ("data",)), **specs), copies, X)
+
+    on_devices(lambda *a: jax.lax.pmean(jax.grad(loss)(*a), "data"))
+    for wrong in (lambda *a: jax.lax.psum(jax.grad(loss)(*a), "data"), lambda *a: jax.lax.pmean(summed(*a), "data")):
+        with pytest.raises(ValueError, match="Average the gradients"):
+            on_devices(wrong)
+
+
+@pytest.mark.slow
+def test_fedala_may_adapt_layers_with_running_statistics():
+    model = models.from_linen(Classifier(), X)
+    work = local.sgd(models.cross_entropy(model), optax.sgd(RATE), batch_size=8)
+    method = algorithms.fedala(work, num_clients=1, is_adaptive=lambda path: True)
+    cohort = sampling.full(steps=work.steps)(data.population({"x": X, "y": np.arange(8) % 2}, [8]), KEY, 0)
+    state, _ = method.round(method.init(model.init(KEY)), cohort, KEY)
+    assert mean_of(method.params(state)).any()
+
+
 @pytest.mark.parametrize("check_vma", [True, False])
 def test_the_updates_of_copies_on_devices_are_averaged_or_refused(check_vma):
     def shared(params, x):
@@ -330,15 +385,17 @@ def test_the_updates_of_copies_on_devices_are_averaged_or_refused(check_vma):
 
 
 @pytest.mark.slow
-def test_a_pipeline_of_ones_own_gives_the_mean_update_of_its_microbatches():
+@pytest.mark.parametrize("recompute", [False, True])
+def test_a_pipeline_of_ones_own_moves_them_by_the_mean_update_of_its_microbatches(recompute):
     functions = parallel.Functions(lambda _, x: x, lambda params, h: h * loss(params, h), lambda _, h, x: h.sum(-1))
     schedule = parallel.schedules.one_f_one_b(1, 2)
     program = parallel.pipeline.run(
-        functions, schedule, parallel.pipeline.accumulated(), axis_name="pipe", recompute=False
+        functions, schedule, parallel.pipeline.accumulated(), axis_name="pipe", recompute=recompute
     )
     parts = parallel.Parts((), jax.tree.map(lambda x: x[None, None], FIRST), ())
-    on_stages = jax.vmap(lambda: program(parts, X.reshape(2, 4, 3), 1 / 8), axis_name="pipe", axis_size=1)
-    np.testing.assert_allclose(mean_of(jax.jit(on_stages)()[1].blocks).ravel(), -MEAN / 2, rtol=1e-4)
+    step = statistics.updating(stepping(lambda parts, x: program(parts, x, 1 / 8)[1]))
+    on_stages = jax.vmap(lambda: step(parts, X.reshape(2, 4, 3)), axis_name="pipe", axis_size=1)
+    np.testing.assert_allclose(mean_of(jax.jit(on_stages)().blocks).ravel(), MEAN / 2, rtol=1e-4)
 
 
 def test_a_step_is_checked_whatever_it_returns():

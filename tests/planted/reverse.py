@@ -127,15 +127,15 @@ FAULTS = [
     Fault(
         "updates: a plain optimizer may follow a mean",
         "jfed/_reverse/steps.py",
-        "if changed and _Was.PASSED not in was:",
+        "if _Was.PASSED not in was:",
         "if False:",
         "tests/models/test_statistics_in_derivatives.py -k declared_step_that_changes",
     ),
     Fault(
         "updates: a sum of gradients passes",
         "jfed/_reverse/steps.py",
-        "if changed == _Was.SUMMED:",
-        "if False:",
+        "joined.was | _Was.REPEATED",
+        "joined.was",
         "tests/models/test_statistics_in_derivatives.py -k declared_step_that_changes",
     ),
     Fault(
@@ -148,9 +148,23 @@ FAULTS = [
     Fault(
         "updates: statistics.scale does not count",
         "jfed/_reverse/steps.py",
-        "Label.WEIGHED: _AVERAGED",
-        "Label.WEIGHED: _NONE",
+        "else (0.0, _NONE)",
+        "else (factor, _NONE)",
         "tests/models/test_statistics_in_derivatives.py -k fixes_of_those",
+    ),
+    Fault(
+        "updates: a sum over devices counts once",
+        "jfed/_reverse/steps.py",
+        "sizes.get(axis, 0)",
+        "1",
+        "tests/models/test_statistics_in_derivatives.py -k sum_over_devices",
+    ),
+    Fault(
+        "updates: perturbed statistics that only a model reads are refused",
+        "jfed/_reverse/steps.py",
+        'fault = "" if is_read else max(',
+        "fault = max(",
+        "tests/models/test_statistics_in_derivatives.py -k sam",
     ),
     Fault(
         "updates: a round is not checked",
@@ -162,8 +176,8 @@ FAULTS = [
     Fault(
         "updates: a round is refused for what it drops",
         "jfed/_reverse/steps.py",
-        "used = dataflow.without_unused(program)",
-        "used = program",
+        "_check(dataflow.without_unused(program))",
+        "_check(program)",
         "tests/models/test_statistics_in_derivatives.py -k drops_the_updates",
     ),
     Fault(
@@ -176,8 +190,8 @@ FAULTS = [
     Fault(
         "updates: a declared loss gives the true derivative",
         "jfed/_reverse/steps.py",
-        "    if not backward and any(",
-        "    if False and any(",
+        "if measures and not",
+        "if False and not",
         "tests/models/test_statistics_in_derivatives.py -k declared_loss",
     ),
     Fault(

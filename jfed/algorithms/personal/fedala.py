@@ -100,13 +100,14 @@ def fedala(
 
     def learnt_weights(got: Tree, client: Client) -> Tree:
         own = client.memory
-        gap = tree.without_running(optax.tree.sub(tree.split(got, is_adaptive)[0], own.params))
+        gap = optax.tree.sub(tree.split(got, is_adaptive)[0], own.params)
         size = sample_size(client.size)
 
         def step(before: tuple[Tree, jax.Array], batch: Forward) -> tuple[Tree, jax.Array]:
             weights, _ = before
             adaptive, others = tree.split(mixture(got, own._replace(weights=weights)), is_adaptive)
             loss, gradient = jax.value_and_grad(mean_loss)(adaptive, others, batch)
+            gradient = tree.without_running(gradient)
             weights = jax.tree.map(lambda a, g, d: jnp.clip(a - eta * tree.wide(g) * d, 0, 1), weights, gradient, gap)
             return optax.tree.cast_like(weights, own.weights), loss.astype(jnp.float32)
 
