@@ -10,6 +10,7 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
+import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jfed._jax import bodies, passes
@@ -72,7 +73,11 @@ class _Codes(passes.Analysis[_Reads]):
         read = functools.reduce(operator.or_, operands[len(eqn.outvars) * _is_a_rule(eqn) :], _NOTHING)
         if _makes_codes(eqn):
             return [_Reads.CODES if read else _NOTHING] * len(eqn.outvars)
-        of_integers = read & _Reads.CODES
-        return [
-            read if reads.is_float(v.aval) else _NOTHING if v.aval.dtype == bool else of_integers for v in eqn.outvars
-        ]
+        return [_carried(read, v.aval) for v in eqn.outvars]
+
+
+def _carried(read: _Reads, aval: Any) -> _Reads:
+    """What a result of this type takes from its operands."""
+    if reads.is_float(aval):
+        return read
+    return _NOTHING if jnp.issubdtype(aval.dtype, bool) else read & _Reads.CODES

@@ -7,6 +7,7 @@ The analysis knows sums and constant factors exactly. Where it loses count, as i
 import enum
 import functools
 import math
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -67,6 +68,11 @@ def _check(program: ClosedJaxpr) -> None:
 
 def _label(eqn: JaxprEqn) -> str | None:
     return eqn.params["name"] if eqn.primitive.name == "name" else None
+
+
+def _first(variables: Sequence[Any]) -> Any:
+    """The type of the first operand or result."""
+    return variables[0].aval
 
 
 def _has_update(jaxpr: Jaxpr) -> bool:
@@ -143,7 +149,7 @@ class _Updates(passes.Analysis[_Array]):
         return value
 
     def operation(self, eqn: JaxprEqn, operands: list[_Array]) -> list[_Array]:
-        results = [v.aval for v in eqn.outvars]
+        results: list[Any] = [v.aval for v in eqn.outvars]
         if not results or not all(isinstance(aval, jax.core.ShapedArray) for aval in results):
             return [_Array()] * len(results)
         if _label(eqn) == Label.UPDATE:
@@ -175,7 +181,7 @@ def _of_others(eqn: JaxprEqn, operands: list[_Array]) -> _Array:
     name = eqn.primitive.name
     # The change `old - new` keeps the origins of `old`.
     origins = frozenset[int]().union(*(x.origins for x in operands[: 1 if name == "sub" else None]))
-    if not origins and eqn.outvars[0].aval.shape:
+    if not origins and _first(eqn.outvars).shape:
         origins = frozenset([id(eqn)])
     # Statistics that only a model reads, as those that SAM perturbs, may move in any way.
     is_read = name == "stop_gradient" and compatibility.was_differentiated(eqn)
@@ -189,7 +195,7 @@ def _is_measure(eqn: JaxprEqn, others: list[_Array]) -> bool:
     if name in ("mul", "dot_general") and not others:
         return True
     if name in ("reduce_sum", "dot_general"):
-        return not eqn.outvars[0].aval.shape
+        return not _first(eqn.outvars).shape
     return name in _MEASURES or (name == "integer_pow" and eqn.params["y"] != 1)
 
 
@@ -218,16 +224,16 @@ def _effect(eqn: JaxprEqn, operands: list[_Array]) -> tuple[float, _Was]:
         case "max" | "min" | "clamp":
             return factor, _Was.SCALED
         case "reduce_sum":
-            return factor * math.prod(eqn.invars[0].aval.shape[axis] for axis in eqn.params["axes"]), _NONE
+            return factor * math.prod(_first(eqn.invars).shape[axis] for axis in eqn.params["axes"]), _NONE
         case "psum" | "psum_invariant" if not eqn.params.get("axis_index_groups"):
-            sizes = eqn.invars[0].aval.sharding.mesh.shape
+            sizes = _first(eqn.invars).sharding.mesh.shape
             return factor * math.prod(sizes.get(axis, 0) for axis in eqn.params["axes"]), _NONE
         case "select_n" if len(others) > 1:
             return 0.0, _NONE
         case "select_n" if unscaled := [x for x in operands if x.was and _Was.SCALED not in x.was]:  # as clipping does
             return factor or (unscaled[0].factor or 0.0) * (len(unscaled) == 1), _NONE
     is_copy = name in _COPIES or name == "integer_pow"
-    return factor * (is_copy and jnp.issubdtype(eqn.outvars[0].aval.dtype, jnp.floating)), _NONE
+    return factor * (is_copy and jnp.issubdtype(_first(eqn.outvars).dtype, jnp.floating)), _NONE
 
 
 def _fault(update: _Array) -> str:
