@@ -61,6 +61,23 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def leaving_cores() -> Iterator[None]:
+    """Lets PyTorch compute on at most half of the cores within the block.
+
+    Its threads wait for each other after every operation, so one that shares its core with a compiler or another
+    process makes many small operations twenty times slower.
+    """
+    torch = package()
+    with _drawing:
+        before = torch.get_num_threads()
+        torch.set_num_threads(min(before, max(1, _machine.usable_cores() // 2)))
+        try:
+            yield
+        finally:
+            torch.set_num_threads(before)
+
+
+@contextlib.contextmanager
 def generators_seeded(seed: int) -> Iterator[None]:
     """Seeds the global generators of numpy, Python and, if it is imported, PyTorch, and restores them afterwards."""
     torch = sys.modules.get("torch")

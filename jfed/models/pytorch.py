@@ -80,7 +80,7 @@ def from_torch(
       ValueError: if an operation is not known, or control flow depends on data; it names the line of the module.
     """
     _kernels.prepare()  # on another core, while the module is converted
-    with _torch.seeded(0):
+    with _torch.seeded(0), _torch.leaving_cores():
         from jfed.models._from_torch.converted import Converted, Options
 
         return Converted(module, example, Options(head, output, channels_last, pretrained, operations or {})).model()

@@ -240,7 +240,7 @@ class Converted:
         return {name: found[_path(name)] for name in self._own}
 
     def _drawn(self, seed: Any) -> dict[str, np.ndarray]:
-        with _torch.seeded(int(seed)):
+        with _torch.seeded(int(seed)), _torch.leaving_cores():
             tensors = exporting.tensors_of(self._materialised(self._make()))
         return {name: _torch.array(tensors[name]) for name in self._own}
 
