@@ -167,14 +167,17 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     @in_step()
     def averaged(cotangent: Tree) -> tuple[Tree, list[jax.Array]]:
         with _tracing.changed(pulls_statistics="sums"):
-            gradients = summed(cotangent)
+            backward, shapes = jax.make_jaxpr(summed, return_shape=True)(cotangent)
+        structure = jax.tree.structure(shapes)
+        gradients = jax.tree.unflatten(structure, jaxpr_as_fun(backward)(*jax.tree.leaves(cotangent)))
         totals = _statistics(gradients)
+        if _has_one_term(backward, _statistics(jax.tree.unflatten(structure, backward.jaxpr.outvars))):
+            return gradients, totals
         counting, reads_cotangent = _backward_pass(summed, cotangent, "counts")
         if reads_cotangent:  # the loss itself has a slope at the statistics, or is a call that hides whether it has
             changes = _pruning.labelled_terms(_backward_pass(summed, cotangent, "terms")[0], Label.CHANGE)
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
-        # With one pass and no penalty, the program stays that of `jax.vjp`.
         if bodies.primitives(counting.jaxpr) & _steps.SUMS:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
@@ -196,6 +199,16 @@ def _with_statistics(tree: Tree, leaves: list[jax.Array]) -> Tree:
         return jax.tree.map(lambda _: next(remaining), node) if is_running(node) else node
 
     return jax.tree.map(one, tree, is_leaf=is_running)
+
+
+def _has_one_term(backward: ClosedJaxpr, results: list[Any]) -> bool:
+    """Whether these results of a backward pass are the changes of one forward pass, without a penalty."""
+    jaxpr = backward.jaxpr
+    part = programs.built(
+        jaxpr.invars, jaxpr.eqns, results, jaxpr, dict(zip(jaxpr.constvars, backward.consts, strict=True))
+    )
+    needed = dataflow.without_unused(part, keeps_inputs=False)
+    return not needed.in_avals and not bodies.primitives(needed.jaxpr) & _steps.SUMS
 
 
 def _backward_pass(pull: Callable, cotangent: Tree, pulled: Literal["terms", "counts"]) -> tuple[ClosedJaxpr, bool]:

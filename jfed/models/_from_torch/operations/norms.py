@@ -99,9 +99,10 @@ def _by_the_batch(
 ) -> tuple[Array, ...]:
     """The normalised input, and the new running mean and variance."""
     mean, variance, count = _batch_moments(x, real)
+    (y,) = _fixed_norm(x, weight, bias, mean, variance, momentum, eps)
+    mean, variance, old_mean, old_variance = lax.stop_gradient((mean, variance, old_mean, old_variance))
     unbiased = jnp.where(count > 1, variance * count / jnp.maximum(count - 1, 1), old_variance)
-    running = [old + momentum * (new - old) for old, new in ((old_mean, mean), (old_variance, unbiased))]
-    return *_fixed_norm(x, weight, bias, mean, variance, momentum, eps), *lax.stop_gradient(running)
+    return y, *(old + momentum * (new - old) for old, new in ((old_mean, mean), (old_variance, unbiased)))
 
 
 @operation("native_layer_norm")
