@@ -236,12 +236,9 @@ def test_a_wrapper_of_a_round_can_be_pickled():
 NOT_IN_A_METHOD = {
     "_storage._offload.window": "program",
     "_base._origins": "recorded",  # whose results are found by their names
-    "_programs._probe": "_probe",
     "data.codecs": "token_codec",
     "experiment.script": "cli",
     "models._from_flax._flax": "linen_layers_told",
-    "parallel.layers._transposes": "_watch_maps",
-    "statistics": "vjp",
 }
 
 

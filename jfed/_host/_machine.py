@@ -20,7 +20,6 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from jfed._base import _tracing
 from jfed._storage import _files
 
 if TYPE_CHECKING:
@@ -207,11 +206,18 @@ def free_memory() -> float:
     return os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE") / 2
 
 
+def _absent() -> Any:
+    """The accelerator that stands in for this machine's, if one does."""
+    from jfed._base import _tracing
+
+    return _tracing.now().absent
+
+
 def on_accelerator() -> bool:
     """Whether programs that are traced now run on a GPU or TPU, unless their arguments lie elsewhere."""
     import jax
 
-    if _tracing.now().absent is not None:
+    if _absent() is not None:
         return True
     default = jax.config.jax_default_device
     return (getattr(default, "platform", default) or jax.default_backend()) != "cpu" and not is_beside_accelerators()
@@ -221,8 +227,8 @@ def host_runs_loops() -> bool:
     """Whether the host waits for the device in every turn of a loop of unknown length, as it does for a GPU."""
     import jax
 
-    if _tracing.now().absent is not None:
-        return _tracing.now().absent.is_gpu
+    if _absent() is not None:
+        return _absent().is_gpu
     return on_accelerator() and jax.default_backend() != "tpu"
 
 
@@ -238,8 +244,8 @@ def can_call_host() -> bool:
 
 def device_memory() -> float:
     """Bytes that JAX may use on one accelerator, whether in use or not; those of a T4 if the device does not tell."""
-    if _tracing.now().absent is not None:
-        return _tracing.now().absent.memory
+    if _absent() is not None:
+        return _absent().memory
     stats = device().memory_stats() or {}
     return stats.get("bytes_limit") or 11.7e9
 
