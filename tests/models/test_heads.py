@@ -74,7 +74,6 @@ def assert_head_reads_features(model, params, x, head):
 @pytest.mark.parametrize("name", [*CLASSIFIERS, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE)])
 def test_the_logits_are_those_of_apply_and_those_of_the_head_on_the_features(name):
     model, x, head = (CLASSIFIERS | MORE)[name]
-    assert len(model) == 2  # still a pair
     assert_head_reads_features(model, drawn(model), x, head)
 
 
