@@ -260,6 +260,18 @@ def sharpness_aware(params, x):
     return tree.with_running(second, of=first)
 
 
+def clipped_by_hand(params, x):
+    gradient = jax.grad(loss)(params, x)
+    norm = jnp.sqrt(sum(jnp.square(leaf).sum() for leaf in jax.tree.leaves(gradient)))
+    return jax.tree.map(lambda leaf: leaf / jnp.maximum(1, norm), gradient)
+
+
+def of_dynamic_scale(params, x):
+    scale = 1 + jnp.abs(x).max()
+    gradient = statistics.scale(jax.grad(lambda params: scale * loss(params, x))(params), scale)
+    return jax.tree.map(lambda leaf: leaf / scale, gradient)
+
+
 FEEDBACK = optax.chain(compress.error_feedback(compress.top_k(1.0)), compress.decoded(), OPTIMIZER)
 CLIP = optax.clip_by_global_norm(0.01)
 WRONG_STEPS = {
@@ -272,6 +284,7 @@ WRONG_STEPS = {
     "clipped": (stepping(jax.grad(loss), optax.chain(CLIP, OPTIMIZER)), "also its clipping"),
     "twice": (stepping(jax.grad(twice)), r"by jfed\.statistics\.vjp"),
     "mean_clipped": (stepping(mean_of_two, optax.chain(CLIP, OPTIMIZER)), "also its clipping"),
+    "clipped_by_hand": (stepping(clipped_by_hand), "also its clipping"),
     "rate_outside": (stepping(jax.grad(loss), optax.chain(OPTIMIZER, optax.scale(0.5))), "all links"),
     "flat": (on_one_vector, "Wrap the whole optimizer"),
     "vjp": (stepping(by_vjp, optax.sgd(RATE)), "Wrap the whole optimizer"),
@@ -284,6 +297,7 @@ RIGHT_STEPS = {
     "vjp": stepping(by_vjp),
     "multi_steps": stepping(jax.grad(loss), optax.MultiSteps(OPTIMIZER, 1)),
     "subtracted": lambda params, x: optax.tree.sub(params, mean_of_two(params, x)),
+    "dynamic_scale": stepping(of_dynamic_scale),
     "sam": stepping(sharpness_aware),
     "feedback": stepping(jax.grad(loss), FEEDBACK),
     "masked": stepping(lambda *a: jax.tree.map(lambda x: x * jnp.isfinite(x).all(), jax.grad(loss)(*a))),
@@ -296,7 +310,9 @@ def in_a_loop(step):
 
 
 @pytest.mark.parametrize("around", cases(lambda step: step, further=[in_a_loop]))
-@pytest.mark.parametrize("name", WRONG_STEPS)
+@pytest.mark.parametrize(
+    "name", cases("sgd", "sum", "clipped", further=sorted(WRONG_STEPS.keys() - {"sgd", "sum", "clipped"}))
+)
 def test_a_declared_step_that_changes_an_update_is_refused(name, around):
     step, fix = WRONG_STEPS[name]
     with pytest.raises(ValueError, match=fix):
@@ -357,6 +373,17 @@ def test_a_sum_over_devices_or_over_batches_before_their_mean_is_refused(check_v
     for wrong in (lambda *a: jax.lax.psum(jax.grad(loss)(*a), "data"), lambda *a: jax.lax.pmean(summed(*a), "data")):
         with pytest.raises(ValueError, match="Average the gradients"):
             on_devices(wrong)
+
+
+@pytest.mark.slow
+def test_a_loss_may_perturb_all_parameters_along_their_gradient():
+    def perturbed(params, x, key, real=None):
+        gradient = jax.grad(lambda params: loss_of_rows(params, x, key, real).mean())(params)
+        return loss_of_rows(optax.tree.add_scale(params, 1e-6, jax.lax.stop_gradient(gradient)), x, key, real)
+
+    work = local.sgd(perturbed, optax.sgd(RATE), batch_size=8)
+    method, cohort = algorithms.fedavg(work), sampling.full(steps=work.steps)(data.population(X, [8]), KEY, 0)
+    np.testing.assert_allclose(mean_of(method.round(method.init(FIRST), cohort, KEY)[0].params), MEAN / 2, rtol=1e-4)
 
 
 @pytest.mark.slow

@@ -164,7 +164,7 @@ FAULTS = [
         "jfed/_reverse/steps.py",
         'fault = "" if is_read else max(',
         "fault = max(",
-        "tests/models/test_statistics_in_derivatives.py -k sam",
+        "tests/models/test_statistics_in_derivatives.py -k perturb_all",
     ),
     Fault(
         "updates: a round is not checked",
