@@ -141,8 +141,8 @@ FAULTS = [
     Fault(
         "updates: a clipped one passes",
         "jfed/_reverse/steps.py",
-        'frozenset({"abs", "square", ',
-        'frozenset({"abs", ',
+        "(len(unscaled) == 1)",
+        "False",
         "tests/models/test_statistics_in_derivatives.py -k declared_step_that_changes",
     ),
     Fault(
