@@ -10,6 +10,7 @@ from helpers.cases import cases
 from jax.sharding import PartitionSpec
 
 from jfed import mesh, models, parallel, statistics, tree
+from jfed._base import _tracing
 from jfed._base._running import in_step
 from jfed.local.gradients import Batch, mean_of, of_loss
 from jfed.statistics import Running
@@ -63,7 +64,8 @@ def test_a_single_pass_has_the_program_of_jax():
         return statistics.measure(VIEWS[0] @ params["w"], old, 0.9 * old + 0.1 * VIEWS[0])
 
     def program(vjp):
-        return str(jax.make_jaxpr(in_step()(lambda params: vjp(jax.jit(once), params)[1](1.0)))(PARAMS))
+        with in_step(), _tracing.changed(pulls_statistics="sums"):  # as in a round, without the labels of a check
+            return str(jax.make_jaxpr(lambda params: vjp(jax.jit(once), params)[1](1.0))(PARAMS))
 
     assert program(statistics.vjp) == program(jax.vjp)
 
