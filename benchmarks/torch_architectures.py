@@ -150,13 +150,15 @@ def in_jax(module: torch.nn.Module, x: torch.Tensor, output: str | None) -> Resu
         y = model.apply(params, x, key)
         return jax.numpy.sin(y).sum(), y
 
+    def gradient(params: Any, x: Any, key: Any) -> tuple:
+        _, pull, y = statistics.vjp(lambda params: loss(params, x, key), params, has_aux=True)
+        return pull(1.0)[0], y
+
     def by_name(arrays: Any) -> dict[str, Any]:
         return {path.replace("/", "."): x for path, x in tree.by_path(arrays, statistics.is_running).items()}
 
     for mode, key in (("eval", None), ("train", jax.random.key(0))):
-        gradients, y = jax.jit(models.with_cpu_kernels(statistics.updating(jax.grad(loss, has_aux=True))))(
-            params, x.numpy(), key
-        )
+        gradients, y = jax.jit(models.with_cpu_kernels(gradient))(params, x.numpy(), key)
         found |= {f"{mode} outputs": np.asarray(y), f"{mode} gradients": joined(by_name(tree.trained(gradients)))}
     return found | {"statistics": joined(by_name(tree.untrained(jax.tree.map(np.subtract, params, gradients))))}
 

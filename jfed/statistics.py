@@ -21,7 +21,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _reverse
 from jfed._base import _axis, _tracing
-from jfed._base._running import Label, Running, beside_statistics, in_step, is_running
+from jfed._base._running import Label, Running, beside_statistics, in_step, is_running, statistics_of, with_statistics
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed._programs import _pruning
 from jfed._reverse import steps as _steps
@@ -45,8 +45,8 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     """Declares a training step of your own, within which the gradient at running statistics is their update.
 
     jfed's methods need no such declaration. The step must be pure, as for `jax.jit`. A derivative through it is its
-    finite difference, as that through a round. The step must hold the optimizer too, and is refused if its sums
-    and factors show that the statistics do not move by their mean update.
+    finite difference, as that through a round. The step must hold the optimizer too, and is refused unless its
+    sums and factors show that the statistics move by their mean update.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating
@@ -57,12 +57,14 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     2.0
     """
 
-    def check(program: ClosedJaxpr) -> bool:
-        _steps.check_declared(program, "_measure")
-        return False
-
     @functools.wraps(step)
     def step_fn(*args: Any, **kwargs: Any) -> Any:
+        is_whole = not _tracing.now().is_in_step
+
+        def check(program: ClosedJaxpr) -> bool:
+            _steps.check_declared(program, "_measure", is_whole=is_whole)
+            return False
+
         with _tracing.changed(is_in_step=True, axes_of_step=jax.sharding.get_abstract_mesh().manual_axes):
             if jax.config.jax_disable_jit:
                 return step(*args, **kwargs)
@@ -87,7 +89,8 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     Returns:
       `output`, unchanged.
 
-    >>> print(updating(jax.grad(lambda mean: 7 * measure(jnp.array(1.0), mean, jnp.array(2.0))))(5.0))
+    >>> _, pull = vjp(lambda mean: 7 * measure(1.0, mean.value, 2.0), Running(jnp.array(5.0)))
+    >>> print(pull(1.0)[0].value)
     3.0
     """
     if not _tracing.now().is_in_step:
@@ -162,7 +165,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     def pull(cotangent: Tree) -> tuple:
         is_checked = _tracing.now().is_in_step and _tracing.now().pulls_statistics is None
         gradients, totals = averaged(cotangent)
-        return _with_statistics(gradients, Label.UPDATE.on(totals) if is_checked else totals)
+        return with_statistics(gradients, Label.UPDATE.on(totals) if is_checked else totals)
 
     @in_step()
     def averaged(cotangent: Tree) -> tuple[Tree, list[jax.Array]]:
@@ -170,8 +173,8 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
             backward, shapes = jax.make_jaxpr(summed, return_shape=True)(cotangent)
         structure = jax.tree.structure(shapes)
         gradients = jax.tree.unflatten(structure, jaxpr_as_fun(backward)(*jax.tree.leaves(cotangent)))
-        totals = _statistics(gradients)
-        if _has_one_term(backward, _statistics(jax.tree.unflatten(structure, backward.jaxpr.outvars))):
+        totals = statistics_of(gradients)
+        if _has_one_term(backward, statistics_of(jax.tree.unflatten(structure, backward.jaxpr.outvars))):
             return gradients, totals
         counting, reads_cotangent = _backward_pass(summed, cotangent, "counts")
         if reads_cotangent:  # the loss itself has a slope at the statistics, or is a call that hides whether it has
@@ -184,21 +187,6 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
         return gradients, totals
 
     return result, pull, *aux
-
-
-def _statistics(tree: Tree) -> list[jax.Array]:
-    """The leaves of all `Running` nodes."""
-    return jax.tree.leaves(list(filter(is_running, jax.tree.leaves(tree, is_leaf=is_running))))
-
-
-def _with_statistics(tree: Tree, leaves: list[jax.Array]) -> Tree:
-    """`tree` with these leaves in its `Running` nodes."""
-    remaining = iter(leaves)
-
-    def one(node: Tree) -> Tree:
-        return jax.tree.map(lambda _: next(remaining), node) if is_running(node) else node
-
-    return jax.tree.map(one, tree, is_leaf=is_running)
 
 
 def _has_one_term(backward: ClosedJaxpr, results: list[Any]) -> bool:
@@ -214,7 +202,7 @@ def _has_one_term(backward: ClosedJaxpr, results: list[Any]) -> bool:
 def _backward_pass(pull: Callable, cotangent: Tree, pulled: Literal["terms", "counts"]) -> tuple[ClosedJaxpr, bool]:
     """`_needed` for the gradients at running statistics, with labels on the changes that `measure` gives."""
     with _tracing.changed(pulls_statistics=pulled):
-        return _needed(lambda cotangent: _statistics(pull(cotangent)), cotangent)
+        return _needed(lambda cotangent: statistics_of(pull(cotangent)), cotangent)
 
 
 def _counts(counting: ClosedJaxpr) -> list[jax.Array]:
@@ -250,7 +238,7 @@ def with_running_statistics(optimizer: optax.GradientTransformation) -> optax.Gr
     extended = beside_statistics(optimizer)
 
     def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple[Tree, Tree]:
-        if _statistics(updates) and not _tracing.now().is_in_step:
+        if statistics_of(updates) and not _tracing.now().is_in_step:
             raise ValueError(
                 "with_running_statistics: outside of a declared step, a gradient is the derivative of the loss, and "
                 "does not update running statistics. Decorate the function that takes the gradient and calls the "

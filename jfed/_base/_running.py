@@ -2,7 +2,7 @@
 
 import contextlib
 import enum
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -39,10 +39,42 @@ class Label(enum.StrEnum):
     UPDATE = "jfed_update_of_statistics"  # in the user's hands, from where a step is checked
     WEIGHED = "jfed_weighed_update"  # by `statistics.scale`
     PASSED = "jfed_passed_update"  # by the optimizer
+    HELD = "jfed_held_update"  # by `carried`, until it is
+    RELEASED = "jfed_released_update"
 
-    def on(self, arrays: Tree) -> Tree:
-        """The same arrays with this label."""
-        return jax.tree.map(lambda x: checkpoint_name(x, self.value), arrays)
+    def on(self, arrays: Tree, *details: object) -> Tree:
+        """The same arrays with this label, which the details follow as words."""
+        return jax.tree.map(lambda x: checkpoint_name(x, " ".join(map(str, (self, *details)))), arrays)
+
+
+def statistics_of(tree: Tree) -> list[jax.Array]:
+    """The leaves of all `Running` nodes."""
+    return jax.tree.leaves(list(filter(is_running, jax.tree.leaves(tree, is_leaf=is_running))))
+
+
+def with_statistics(tree: Tree, leaves: Iterable[jax.Array]) -> Tree:
+    """`tree` with these leaves in its `Running` nodes."""
+    remaining = iter(leaves)
+
+    def one(node: Tree) -> Tree:
+        return jax.tree.map(lambda _: next(remaining), node) if is_running(node) else node
+
+    return jax.tree.map(one, tree, is_leaf=is_running)
+
+
+def carried(name: str, function: Callable[[Tree], tuple], tree: Tree, summed_over: Any = ()) -> tuple:
+    """`function(tree)`, whose first result the check of a step takes for the updates of `tree`, summed over some axes.
+
+    Calls within each other need different names.
+    """
+    if not _tracing.now().is_in_step or not statistics_of(tree):
+        return function(tree)
+
+    def labelled(label: Label, tree: Tree, *details: object) -> Tree:
+        return with_statistics(tree, (label.on(x, f"{name}{i}", *details) for i, x in enumerate(statistics_of(tree))))
+
+    result, *rest = function(labelled(Label.HELD, tree))
+    return labelled(Label.RELEASED, result, jax.lax.axis_size(summed_over)), *rest
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from jfed.core import Tree
 
 _UNDECLARED = (
     "jax.grad: the model trains with running statistics, whose gradient is their update only in a declared step. To "
-    "train, decorate the function that takes the gradient with @jfed.statistics.updating, and wrap its optimizer in "
+    "train, decorate the step of gradient and optimizer with @jfed.statistics.updating, and wrap that optimizer in "
     "statistics.with_running_statistics. For a derivative, call the model without a key, or take jax.jacfwd; "
     "jfed.tree.with_running(params, of=jax.lax.stop_gradient(params)) treats the statistics as constants."
 )

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._base import _marks, _validate
+from jfed._base import _marks, _running, _validate
 from jfed._base._axis import joined, names_of, vary
 from jfed._distributed import _explicit, _virtual
 from jfed.core import Tree
@@ -55,14 +55,19 @@ def collective(f: Collective) -> Collective:
 
 def on_any_axes(f: Collective) -> Collective:
     """Lets `f(x, axis_name, **options)` take arrays that are split over further, explicit axes of the mesh."""
+    name = getattr(f, "__name__", "own")
 
     @functools.wraps(f)
     def call(tree: Tree, axis_name: Axis, **options: Any) -> Tree:
         mesh = jax.sharding.get_abstract_mesh()
-        if mesh.size == 1 and all(name in mesh.manual_axes for name in names_of(axis_name)):
+        if mesh.size == 1 and set(names_of(axis_name)) <= set(mesh.manual_axes):
             _virtual.say_that_nothing_is_sent()
         specs = functools.partial(_explicit.mirrored_specs, given=tree)
-        return _explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs)
+
+        def called(tree: Tree) -> tuple[Tree]:
+            return (_explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs),)
+
+        return _running.carried(name, called, tree, () if name.endswith("all_gather") else axis_name)[0]
 
     _marks.in_place_of(f, call)
     return cast(Collective, call)

@@ -22,7 +22,7 @@ import numpy as np
 import optax
 from jax import lax
 
-from jfed._base import _marks, _tangents
+from jfed._base import _marks, _running, _tangents
 from jfed._base._axis import as_varying, has_types, permute, small, typed_like
 from jfed._distributed._varying import as_invariant
 from jfed._training import _optimizer
@@ -82,7 +82,10 @@ def all_reduced(
     is_invariant = invariant.behind_replicated(all_reduce) is not all_reduce
     all_reduce = _own.for_trees("all_reduced", invariant.behind_replicated(all_reduce))
 
-    def update_fn(updates: Tree, state: Tree, params: Tree = None, *, present: Any = None, **extra_args: Any) -> tuple:
+    def update_fn(updates: Tree, state: Tree, params: Tree = None, **extra_args: Any) -> tuple:
+        return _running.carried("all_reduced", lambda updates: mean_of(updates, state, params, **extra_args), updates)
+
+    def mean_of(updates: Tree, state: Tree, params: Tree, *, present: Any = None, **extra_args: Any) -> tuple:
         buckets = extra_args.pop("_buckets", None)
         count = lax.axis_size(axis_name) if present is None else jnp.maximum(jnp.sum(present), 1)
         is_here = None if present is None else present[lax.axis_index(axis_name)]

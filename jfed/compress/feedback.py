@@ -3,6 +3,7 @@
 Notation of the papers: e the residual, C the compressor, g a gradient or update.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -10,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from jfed import tree
-from jfed._base import _origins, _validate
+from jfed._base import _origins, _running, _validate
 from jfed._distributed import _explicit
 from jfed._training import _optimizer
 from jfed._training._influence import OwnNoise
@@ -70,7 +71,7 @@ def error_feedback(
 
     def update_fn(updates, state, params=None, **extra_args):
         updates = decode(updates)
-        whole = jax.tree.map(
+        whole = _corrected(
             lambda g, e: g + (decay * e if jnp.issubdtype(e.dtype, jnp.floating) else e), updates, state.residual
         )
         message, inner = compressor.update(optax.tree.cast_like(whole, updates), state.compressor, params, **extra_args)
@@ -112,7 +113,7 @@ def ef21(compressor: optax.GradientTransformation, *, refuse: bool = True) -> op
 
     def update_fn(updates, state, params=None, **extra_args):
         updates = decode(updates)
-        change = optax.tree.cast_like(jax.tree.map(jnp.subtract, updates, state.known), updates)
+        change = optax.tree.cast_like(_corrected(jnp.subtract, updates, state.known), updates)
         message, inner = compressor.update(change, state.compressor, params, **extra_args)
         _check("ef21", compressor, message, inner, refuse)
         known = jax.tree.map(lambda k, m: (k + m).astype(k.dtype), state.known, decode(message))
@@ -179,8 +180,8 @@ def momentum_correction(
 
     def update_fn(updates, state, params=None, **extra_args):
         updates = decode(updates)
-        u = jax.tree.map(lambda u, g: momentum * u + g, state.velocity, updates)
-        v = jax.tree.map(jnp.add, state.residual, u)
+        u = _corrected(lambda g, u: momentum * u + g, updates, state.velocity)
+        v = _corrected(lambda u, v: v + u, u, state.residual)
         message, inner = compressor.update(optax.tree.cast_like(v, updates), state.compressor, params, **extra_args)
         _check("momentum_correction", compressor, message, inner, refuse)
         sent = decode(message)
@@ -188,6 +189,11 @@ def momentum_correction(
         return _rounding.unread(message), MomentumState(u, _left(v, sent, state.residual), inner)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _corrected(function: Callable, updates: Tree, state: Tree) -> Tree:
+    """Combines updates with a state of what was left out; nothing is left of the updates of running statistics."""
+    return _running.carried("feedback", lambda updates: (jax.tree.map(function, updates, state),), updates)[0]
 
 
 def _zeros(params: Tree) -> Tree:

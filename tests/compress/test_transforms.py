@@ -13,9 +13,10 @@ import optax
 import pytest
 from helpers.cases import cases
 from helpers.float64 import enable_x64
+from helpers.steps import in_a_step
 from helpers.transforms import assert_transforms, common_tests, difference
 
-from jfed import algorithms, compress, data, gossip, local, sampling, statistics
+from jfed import algorithms, compress, data, gossip, local, sampling
 
 COMPRESSORS, SHAPE = common_tests("compress").COMPRESSORS, common_tests("compress").SHAPE
 KEY = jax.random.key(1)
@@ -120,7 +121,7 @@ def test_codes_that_are_decoded_and_also_passed_on_are_refused(name, boundary, i
         decoded, message = boundary(both)(x)
         return jnp.sum(decoded + compress.decode(message))
 
-    for derivative in (jax.grad(total), statistics.updating(jax.grad(total))):
+    for derivative in (jax.grad(total), in_a_step(jax.grad(total))):
         with pytest.raises(ValueError, match="cannot be differentiated"):
             jax.eval_shape(derivative, X)
 

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 
+from helpers.steps import in_a_step
 from jfed import mesh, models, parallel, statistics
 
 ADAM = optax.adam(1e-3, eps=1e-4)  # with the usual eps, a gradient that is 0 but for rounding gives a whole step
@@ -125,9 +126,9 @@ def model_of(name):
 def on_one_device(model, batch, optimizer=ADAM, *, steps=3, microbatches=2):
     """The parameters after some steps, and the last loss."""
     loss, params = models.cross_entropy(model), model.init(jax.random.key(0))
-    of_microbatch = jax.jit(statistics.updating(jax.value_and_grad(lambda *given: loss(*given).mean())))
+    of_microbatch = jax.jit(in_a_step(jax.value_and_grad(lambda *given: loss(*given).mean())))
     optimizer = statistics.with_running_statistics(optimizer)
-    state, update = optimizer.init(params), jax.jit(statistics.updating(optimizer.update))
+    state, update = optimizer.init(params), jax.jit(in_a_step(optimizer.update))
     for step in range(steps):
         parts = [{name: np.split(x, microbatches)[i] for name, x in batch.items()} for i in range(microbatches)]
         each = [

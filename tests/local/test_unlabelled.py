@@ -7,11 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from helpers.steps import in_a_step
 
 from jfed import algorithms, core, data, local, models, run, sampling
 from jfed.clients import vectorised
 from jfed.local import unlabelled
-from jfed.statistics import updating
 
 KEY = jax.random.key(3)
 X = jnp.asarray(np.random.default_rng(0).normal(size=(6, 5)), jnp.float32)
@@ -55,7 +55,7 @@ def test_simsiam_and_byol_compare_a_prediction_with_the_other_augmentation():
     np.testing.assert_allclose(found, expected, atol=1e-5)
     loss = unlabelled.byol(lambda w, x: x @ w, predict, noisy, decay=0.9)
     params = unlabelled.byol_params(2 * W, predictor) | {"encoder": W}
-    both = jax.jit(updating(jax.value_and_grad(lambda params: jnp.sum(loss(params, {"x": X}, KEY)))))
+    both = jax.jit(in_a_step(jax.value_and_grad(lambda params: jnp.sum(loss(params, {"x": X}, KEY)))))
     value, gradient = both(params)
     np.testing.assert_allclose(value, 2 * np.sum((one - other) ** 2), rtol=1e-5)  # both directions
     # An optimizer subtracts it: the target follows the encoder.

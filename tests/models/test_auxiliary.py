@@ -12,8 +12,9 @@ from flax import nnx
 from helpers.cases import cases
 from helpers.own_models import assert_close, method_of, trained
 from helpers.small_comparisons import compared
+from helpers.steps import in_a_step
 
-from jfed import algorithms, clients, data, experiment, local, models, run, sampling, statistics
+from jfed import algorithms, clients, data, experiment, local, models, run, sampling
 from jfed.models._inner import auxiliary
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
@@ -71,7 +72,7 @@ def after_steps(params, steps):
 
 def value_and_gradient(model, params):
     both = jax.value_and_grad(lambda params: models.cross_entropy(model)(params, BATCH, KEY).mean())
-    return jax.jit(statistics.updating(both))(params)
+    return jax.jit(in_a_step(both))(params)
 
 
 VARIANTS = {

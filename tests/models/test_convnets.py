@@ -7,12 +7,13 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from helpers.plain_convolution import Sum
+from helpers.steps import in_a_step
 
 from jfed import models
 from jfed._base import _marks
 from jfed._programs import _probe
 from jfed.models.vision import _units
-from jfed.statistics import is_running, updating
+from jfed.statistics import is_running
 
 KEY = jax.random.key(0)
 DECLARED = models.resnet20, models.vgg11, models.tff_cnn, models.pfllib_cnn
@@ -188,7 +189,7 @@ def test_a_batch_of_one_pixel_leaves_the_running_variance_and_has_a_finite_gradi
     layer = _units.drawn(_units.norm_layer(mode.norm, 3), KEY)
     x = 50 * np.random.default_rng(0).normal(size=(2, 1, 1, 3)).astype(np.float32)
     gradient = jax.grad(lambda layer, x: jnp.sin(_units.normalised(mode, layer, x))[0].sum(), (0, 1))
-    change, dx = jax.jit(updating(gradient))(layer, x)
+    change, dx = jax.jit(in_a_step(gradient))(layer, x)
     np.testing.assert_allclose(change["mean"].value, -0.1 * x[0, 0, 0], rtol=1e-6)
     assert not change["var"].value.any() and np.abs(dx).max() < 0.1
 

@@ -10,9 +10,9 @@ import pytest
 from flax import linen
 from helpers.cases import cases
 from helpers.mesh_axes import mesh_of
+from helpers.steps import in_a_step
 
 from jfed import algorithms, data, local, models, parallel, sampling
-from jfed.statistics import updating
 
 KEY = jax.random.key(3)
 RNG = np.random.default_rng(0)
@@ -73,7 +73,7 @@ def test_a_module_with_a_state_trains_on_a_mesh_as_on_one_device():
     method = parallel.on_mesh(model, optax.sgd(1.0), mesh=mesh_of("automatic", data=2), batch=batch)
     first = model.init(KEY)
     state, _ = jax.jit(method.round)(method.init(first), batch, KEY)
-    gradient = updating(jax.grad(lambda params: models.cross_entropy(model)(params, batch, KEY).mean()))(first)
+    gradient = in_a_step(jax.grad(lambda params: models.cross_entropy(model)(params, batch, KEY).mean()))(first)
     expected = jax.tree.leaves(optax.tree.sub(first, gradient))
     chex.assert_trees_all_close(jax.tree.leaves(method.params(state)), expected, rtol=1e-4, atol=1e-6)
 
@@ -96,8 +96,8 @@ def test_statistics_that_the_devices_of_a_plain_shard_map_share_move_by_their_me
     def split(params, x):
         return jax.lax.pmean(loss(params, x), "data")
 
-    found = jax.jit(updating(jax.grad(split)))(params, X[:6])
-    of_each = jax.jit(jax.vmap(updating(jax.grad(loss)), (None, 0)))(params, X[:6].reshape(2, 3, 4))
+    found = jax.jit(in_a_step(jax.grad(split)))(params, X[:6])
+    of_each = jax.jit(jax.vmap(in_a_step(jax.grad(loss)), (None, 0)))(params, X[:6].reshape(2, 3, 4))
     expected = [x.mean(0) for x in jax.tree.leaves(of_each)]
     chex.assert_trees_all_close(jax.tree.leaves(found), expected, rtol=1e-3, atol=1e-5)
 

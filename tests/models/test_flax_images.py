@@ -9,10 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen, nnx
+from helpers.steps import in_a_step
 
 from jfed import models
 from jfed.models import layers
-from jfed.statistics import is_running, updating
+from jfed.statistics import is_running
 
 KEY = jax.random.key(0)
 X = np.random.default_rng(0).normal(size=(3, 8, 7, 2)).astype(np.float32)
@@ -83,7 +84,7 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
         logits, statistics = by_flax(params, X)
         return jnp.sum(jnp.sin(logits)), statistics
 
-    loss, gradient = jax.jit(updating(jax.value_and_grad(ours)))(params)
+    loss, gradient = jax.jit(in_a_step(jax.value_and_grad(ours)))(params)
     (wanted, statistics), wanted_gradient = jax.jit(jax.value_and_grad(theirs, has_aux=True))(params)
     close((loss, split(gradient)[0]), (wanted, split(wanted_gradient)[0]))
     close(jax.tree.map(np.subtract, split(params)[1], split(gradient)[1]), statistics)
@@ -93,7 +94,7 @@ def test_loss_gradient_and_running_statistics_are_those_of_flax_whatever_pads_th
 def test_a_cpu_avoids_xlas_slow_operations_and_so_does_a_gpu_but_a_tpu_keeps_them(kind):
     model, _ = KINDS[kind]
     clients = jax.eval_shape(jax.vmap(model.init), jax.random.split(KEY, 7))
-    gradients = jax.vmap(updating(jax.grad(lambda params: model.apply(params, X, KEY).sum())))
+    gradients = jax.vmap(in_a_step(jax.grad(lambda params: model.apply(params, X, KEY).sum())))
     traced = jax.jit(gradients).trace(clients)
     assert "select_and_scatter" not in traced.lower(lowering_platforms=("cpu",)).as_text()
     traced = jax.jit(models.with_cpu_kernels(gradients)).trace(clients)

@@ -8,9 +8,9 @@ import pytest
 from flax import linen, nnx
 from helpers import small_comparisons, tiny_models
 from helpers.cases import cases
+from helpers.steps import in_a_step
 
 from jfed import models, tree
-from jfed.statistics import updating
 
 KEY = jax.random.key(0)
 IMAGES = np.random.default_rng(0).uniform(size=(3, 16, 16, 1)).astype(np.float32)
@@ -88,8 +88,8 @@ def test_a_pretrained_model_and_adapters_of_it_have_a_head_too():
 def test_a_loss_on_the_features_alone_updates_running_statistics_once_without_padding_rows(name):
     model, x, _ = CLASSIFIERS[name]
     params, padded = drawn(model), np.concatenate([x, 9 * x[:1]])
-    by_features = updating(jax.grad(lambda p: model.features_and_logits(p, padded, KEY, jnp.arange(4) < 3)[0].sum()))
-    by_logits = updating(jax.grad(lambda p: model.apply(p, x, KEY).sum()))
+    by_features = in_a_step(jax.grad(lambda p: model.features_and_logits(p, padded, KEY, jnp.arange(4) < 3)[0].sum()))
+    by_logits = in_a_step(jax.grad(lambda p: model.apply(p, x, KEY).sum()))
     found, wanted = (tree.by_path(jax.jit(gradient)(params)) for gradient in (by_features, by_logits))
     for path in (path for path in wanted if "mean" in path or "var" in path):
         assert np.all(wanted[path])
@@ -136,7 +136,7 @@ def test_a_model_that_names_no_head_has_the_features_and_gradients_of_one_that_n
             features, logits = model.features_and_logits(params, IMAGES, KEY, jnp.array([True, True, False]))
             return jnp.sum(features**2) + jnp.sum(jnp.sin(logits)), (features, logits)
 
-        return jax.jit(updating(jax.grad(loss, has_aux=True)))(declared.init(KEY))
+        return jax.jit(in_a_step(jax.grad(loss, has_aux=True)))(declared.init(KEY))
 
     # BatchNorm undoes the scale of the kernel before it, so that kernel's gradient is a difference of large terms.
     problem.close(results(make()), results(declared), 1e-4)

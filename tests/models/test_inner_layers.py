@@ -7,12 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen, nnx
+from helpers.steps import in_a_step
 
 from jfed import models, statistics, tree
 from jfed._jax import bodies
 from jfed.algorithms._builder._forward import Forward, Setting, in_one_pass
 from jfed.experiment._workloads import blueprints
-from jfed.statistics import updating
 
 KEY = jax.random.key(0)
 X = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
@@ -168,7 +168,7 @@ def test_a_loss_on_layers_adds_no_product_to_the_gradient(layers_first):
         return batch.loss + (first if layers_first else batch.layers["dense_0"].output).sum(1)
 
     def products(loss):
-        gradient = jax.jit(updating(jax.grad(lambda params: in_one_pass(loss, batch_of(LINEN, params)).sum())))
+        gradient = jax.jit(in_a_step(jax.grad(lambda params: in_one_pass(loss, batch_of(LINEN, params)).sum())))
         return gradient.lower(PARAMS).as_text().count("dot_general")
 
     assert products(with_layers) == products(lambda batch: batch.loss)

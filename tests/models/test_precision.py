@@ -12,6 +12,7 @@ import peer_methods
 import problem
 import pytest
 from helpers import tiny_models
+from helpers.steps import in_a_step
 
 from jfed import clients, mesh, models, parallel, tree
 from jfed._base import _validate
@@ -19,7 +20,6 @@ from jfed._jax import bodies
 from jfed._programs import _probe
 from jfed.models import dense
 from jfed.models._rewrites import _autocast
-from jfed.statistics import updating
 
 KEY, RNG = jax.random.key(0), np.random.default_rng(0)
 X, W, G, IMAGES = (np.float32(RNG.normal(size=shape)) for shape in ((6, 4), (4, 3), (6, 3), (6, 8, 8, 3)))
@@ -46,7 +46,7 @@ def both_passes(model, w, x, cotangent):
 
 def gradient_of(model, x, y):
     loss = models.cross_entropy(model)
-    return jax.jit(updating(jax.grad(lambda params: loss(params, {"x": x, "y": y}, KEY).sum())))
+    return jax.jit(in_a_step(jax.grad(lambda params: loss(params, {"x": x, "y": y}, KEY).sum())))
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])

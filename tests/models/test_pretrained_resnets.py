@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from helpers import tiny_models
+from helpers.steps import in_a_step
 from safetensors.numpy import load_file, save_file
 
 from jfed import models
-from jfed.statistics import updating
 
 FOLDER = tiny_models.FOLDER / "resnets"
 REAL = dict(np.load(FOLDER / "real.npz"))
@@ -48,7 +48,7 @@ def test_training_has_the_logits_and_the_next_running_statistics_of_pytorch_what
         logits = model.apply(params, x, KEY, real=real)[:3]
         return logits.sum(), logits
 
-    gradient, logits = jax.jit(updating(jax.grad(total, has_aux=True)))(params)
+    gradient, logits = jax.jit(in_a_step(jax.grad(total, has_aux=True)))(params)
     tiny_models.assert_same_logits(logits, kept["training_logits"], 1e-5)
     old, change = (tree["stage_1"]["block_0"]["shortcut"]["norm"] for tree in (params, gradient))
     for name in ("mean", "var"):

@@ -5,10 +5,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from helpers.small_comparisons import TEST, TRAIN, compared
+from helpers.steps import in_a_step
 
 from jfed import experiment, models, tree
 from jfed.experiment._workloads import blueprints
-from jfed.statistics import updating
 
 KEY = jax.random.key(0)
 IMAGES = {"x": np.zeros((10, 32, 32, 3), np.uint8), "y": np.arange(10)}
@@ -46,8 +46,8 @@ def test_running_statistics_are_those_of_the_plain_model_without_padding_rows():
     model, x = models.projected(plain, 4), np.random.default_rng(0).normal(size=(4, 8, 8, 1)).astype(np.float32)
     params = jax.jit(model.init)(KEY)
     whole = tree.merged(params["body"], jax.jit(plain.init)(KEY))
-    found = jax.jit(updating(jax.grad(lambda p: model.apply(p, x, KEY, jnp.arange(4) < 3).sum())))(params)["body"]
-    wanted = jax.jit(updating(jax.grad(lambda p: plain.apply(p, x[:3], KEY).sum())))(whole)
+    found = jax.jit(in_a_step(jax.grad(lambda p: model.apply(p, x, KEY, jnp.arange(4) < 3).sum())))(params)["body"]
+    wanted = jax.jit(in_a_step(jax.grad(lambda p: plain.apply(p, x[:3], KEY).sum())))(whole)
     (found,), (wanted,) = (jax.tree.leaves(one["stem"]["norm"]["mean"]) for one in (found, wanted))
     assert np.all(wanted)
     np.testing.assert_allclose(found, wanted, atol=1e-6)

@@ -7,10 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen, nnx
+from helpers.steps import in_a_step
 
 from jfed._base._validate import takes
 from jfed.models import from_linen, from_nnx
-from jfed.statistics import Running, is_running, updating, vjp
+from jfed.statistics import Running, is_running, vjp
 
 X = 3.0 + jnp.asarray(np.random.default_rng(7).normal(size=(8, 2, 2, 3)), jnp.float32)
 REAL = jnp.arange(8) < 5
@@ -85,7 +86,7 @@ def statistics(tree):
 
 def gradient(model, params, x, real=None):
     """Of a sum over the first five rows."""
-    return jax.jit(updating(jax.grad(lambda p: jnp.sum(jnp.sin(model.apply(p, x, KEY, real=real)[:5])))))(params)
+    return jax.jit(in_a_step(jax.grad(lambda p: jnp.sum(jnp.sin(model.apply(p, x, KEY, real=real)[:5])))))(params)
 
 
 @functools.cache
@@ -98,7 +99,7 @@ def made(name):
 @pytest.mark.parametrize("name", ["linen", "nnx"])
 def test_padding_rows_change_nothing_and_statistics_have_the_gradient_old_minus_new(name):
     model, params = made(name)
-    train = jax.jit(updating(jax.value_and_grad(lambda p, x: jnp.sum(jnp.sin(model.apply(p, x, KEY, real=REAL)[:5])))))
+    train = jax.jit(in_a_step(jax.value_and_grad(lambda p, x: jnp.sum(jnp.sin(model.apply(p, x, KEY, real=REAL)[:5])))))
     found, other = train(params, X), train(params, X.at[5:].set(9.0))
     jax.tree.map(np.testing.assert_array_equal, found, other)
     # They start at 0 and 1, with momentum 0.9.
@@ -126,7 +127,7 @@ def test_evaluation_goes_by_the_running_statistics_and_leaves_them_alone(name):
         lambda n: Running(jax.tree.map(lambda v: v + 1, n.value)) if is_running(n) else n, params, is_leaf=is_running
     )
     assert not np.allclose(apply(params, X), apply(moved, X))
-    change = jax.jit(updating(jax.grad(lambda p: model.apply(p, X).sum())))(params)
+    change = jax.jit(in_a_step(jax.grad(lambda p: model.apply(p, X).sum())))(params)
     assert not any(np.any(leaf) for leaf in jax.tree.leaves(statistics(change)))
 
 

@@ -9,9 +9,10 @@ import numpy as np
 import optax
 import pytest
 from helpers.cases import cases
+from helpers.steps import in_a_step
 from jax.flatten_util import ravel_pytree
 
-from jfed import algorithms, compress, data, local, mesh, models, parallel, sampling, statistics, tree
+from jfed import algorithms, collectives, compress, data, local, mesh, models, parallel, sampling, statistics, tree
 from jfed.parallel import conjugate
 from jfed.privacy import attacks
 
@@ -189,7 +190,7 @@ def with_penalty(params, x):
 def test_a_declared_gradient_that_would_add_to_an_update_is_refused_and_vjp_serves(inner):
     with pytest.raises(ValueError, match=r"by jfed\.statistics\.vjp"):
         statistics.updating(jax.grad(inner))(FIRST, X)
-    (found,) = jax.jit(statistics.updating(lambda: statistics.vjp(lambda params: inner(params, X), FIRST)[1](1.0)))()
+    (found,) = jax.jit(in_a_step(lambda: statistics.vjp(lambda params: inner(params, X), FIRST)[1](1.0)))()
     np.testing.assert_allclose(mean_of(found), -MEAN / 2, rtol=1e-4)
 
 
@@ -234,11 +235,11 @@ def by_vjp(params, x):
     return statistics.vjp(lambda params: twice(params, x), params)[1](1.0)[0]
 
 
-def summed(params, x):
+def summed(params, x, parts=2):
     def add(total, x):
         return optax.tree.add(total, jax.grad(loss)(params, x)), None
 
-    return jax.lax.scan(add, optax.tree.zeros_like(params), x.reshape(2, 4, 3))[0]
+    return jax.lax.scan(add, optax.tree.zeros_like(params), x.reshape(parts, -1, 3))[0]
 
 
 def of_scaled_loss(params, x):
@@ -272,7 +273,32 @@ def of_dynamic_scale(params, x):
     return jax.tree.map(lambda leaf: leaf / scale, gradient)
 
 
-FEEDBACK = optax.chain(compress.error_feedback(compress.top_k(1.0)), compress.decoded(), OPTIMIZER)
+def by_signs(params, x):
+    return jax.tree.map(jnp.sign, jax.grad(loss)(params, x))
+
+
+def rounded(params, x):
+    return jax.tree.map(lambda leaf: jnp.round(2**20 * leaf) / 2**20, jax.grad(loss)(params, x))
+
+
+def with_state(optimizer):
+    """A step whose optimizer has a state that is not known."""
+
+    def step(params, x):
+        state = jax.lax.optimization_barrier(optimizer.init(params))
+        return optax.apply_updates(params, optimizer.update(jax.grad(loss)(params, x), state, params)[0])
+
+    return step
+
+
+def before_the_wrapper(link):
+    return with_state(optax.chain(link, OPTIMIZER)), "Put all links"
+
+
+def fed_back(feedback):
+    return with_state(optax.chain(feedback(compress.top_k(1.0)), compress.decoded(), OPTIMIZER))
+
+
 CLIP = optax.clip_by_global_norm(0.01)
 WRONG_STEPS = {
     "sgd": (stepping(jax.grad(loss), optax.sgd(RATE)), "Wrap the whole optimizer"),
@@ -288,6 +314,19 @@ WRONG_STEPS = {
     "rate_outside": (stepping(jax.grad(loss), optax.chain(OPTIMIZER, optax.scale(0.5))), "all links"),
     "flat": (on_one_vector, "Wrap the whole optimizer"),
     "vjp": (stepping(by_vjp, optax.sgd(RATE)), "Wrap the whole optimizer"),
+    "adam_before": before_the_wrapper(optax.scale_by_adam()),
+    "momentum_before": before_the_wrapper(optax.trace(0.9)),
+    "decay_before": before_the_wrapper(optax.add_decayed_weights(1e-2)),
+    "noise_before": before_the_wrapper(optax.add_noise(0.01, 0.5, KEY)),
+    "multi_steps": (with_state(optax.MultiSteps(OPTIMIZER, 2)), "optax.MultiSteps"),
+    "signs": (stepping(by_signs), "Put all links"),
+    "rounded": (stepping(rounded), "cannot count"),
+    "by_examples": (stepping(lambda *a: optax.tree.scale(1 / 4, summed(*a, 8))), "Average the gradients"),
+    "by_a_count": (stepping(lambda p, x: optax.tree.scale(1 / (x != 0).sum(), summed(p, x))), "scaled with the"),
+    "weighed_and_clipped": (
+        stepping(lambda *a: statistics.scale(summed(*a), 1 / 2), optax.chain(CLIP, OPTIMIZER)),
+        "also its clipping",
+    ),
 }
 RIGHT_STEPS = {
     "mean": stepping(lambda *a: optax.tree.scale(0.5, summed(*a))),
@@ -295,11 +334,17 @@ RIGHT_STEPS = {
     "scaled_loss": stepping(lambda *a: optax.tree.scale(1 / 1024, statistics.scale(of_scaled_loss(*a), 1024))),
     "clipped": stepping(jax.grad(loss), statistics.with_running_statistics(optax.chain(CLIP, optax.adamw(RATE)))),
     "vjp": stepping(by_vjp),
-    "multi_steps": stepping(jax.grad(loss), optax.MultiSteps(OPTIMIZER, 1)),
+    "multi_steps": with_state(statistics.with_running_statistics(optax.MultiSteps(optax.sgd(RATE), 2))),
+    "mean_of_eight": stepping(lambda *a: optax.tree.scale(1 / 8, summed(*a, 8))),
+    "passed_by": stepping(lambda *a: tree.with_running(by_signs(*a), of=jax.grad(loss)(*a))),
+    "declared": stepping(lambda *a: statistics.scale(rounded(*a), 1)),
+    "scaled_by_hand": lambda p, x: optax.tree.add_scale(p, -RATE, statistics.scale(jax.grad(loss)(p, x), 1 / RATE)),
     "subtracted": lambda params, x: optax.tree.sub(params, mean_of_two(params, x)),
     "dynamic_scale": stepping(of_dynamic_scale),
     "sam": stepping(sharpness_aware),
-    "feedback": stepping(jax.grad(loss), FEEDBACK),
+    "feedback": fed_back(compress.error_feedback),
+    "ef21": fed_back(compress.ef21),
+    "momentum_correction": fed_back(compress.momentum_correction),
     "masked": stepping(lambda *a: jax.tree.map(lambda x: x * jnp.isfinite(x).all(), jax.grad(loss)(*a))),
     "token": lambda params, x: (jax.lax.after_all(jax.lax.create_token()), step(params, x))[1],
 }
@@ -322,6 +367,46 @@ def test_a_declared_step_that_changes_an_update_is_refused(name, around):
 @pytest.mark.parametrize("name", cases("scaled_loss", further=[name for name in RIGHT_STEPS if name != "scaled_loss"]))
 def test_the_fixes_of_those_refusals_move_the_statistics_by_their_update(name):
     np.testing.assert_allclose(mean_of(jax.jit(statistics.updating(RIGHT_STEPS[name]))(FIRST, X)), MEAN / 2, rtol=1e-4)
+
+
+@pytest.mark.parametrize("name", cases("gradient", further=["rprop", "updates"]))
+def test_a_step_that_leaves_its_update_to_the_caller_is_refused(name):
+    steps = {
+        "gradient": jax.grad(loss),
+        "rprop": lambda params, x: optax.rprop(RATE).update(jax.grad(loss)(params, x), optax.rprop(RATE).init(params)),
+        "updates": lambda params, x: OPTIMIZER.update(summed(params, x), OPTIMIZER.init(params)),
+    }
+    with pytest.raises(ValueError, match="Average the" if name == "updates" else "wrapped in with_running_statistics"):
+        statistics.updating(steps[name])(FIRST, X)
+
+
+@pytest.mark.slow
+def test_the_caller_may_add_what_the_wrapped_optimizer_returns():
+    updates, _ = statistics.updating(lambda: OPTIMIZER.update(jax.grad(loss)(FIRST, X), OPTIMIZER.init(FIRST)))()
+    np.testing.assert_allclose(mean_of(optax.apply_updates(FIRST, updates)), MEAN / 2, rtol=1e-4)
+
+
+def by_an_uplink(gradient, axis_name):
+    mean = collectives.all_reduced("top_k:0.5+error_feedback", axis_name, collectives.ring_all_reduce)
+    return optax.tree.scale(2, mean.update(gradient, mean.init(gradient), key=KEY)[0])
+
+
+@pytest.mark.parametrize(
+    "total",
+    cases(
+        collectives.ring_all_reduce,
+        further=[collectives.tree_all_reduce, collectives.compressed.ring(compress.top_k(1.0)), by_an_uplink],
+    ),
+)
+def test_an_all_reduce_counts_an_update_once_for_each_device(total):
+    def on_devices(factor):
+        step = statistics.updating(stepping(lambda *a: optax.tree.scale(factor, total(jax.grad(loss)(*a), "data"))))
+        specs = {"in_specs": (jax.P(), jax.P("data")), "out_specs": jax.P()}
+        return jax.jit(mesh.shard_map(mesh=mesh.make((2,), ("data",)), **specs)(step))(FIRST, X)
+
+    np.testing.assert_allclose(mean_of(on_devices(1 / 2)), MEAN / 2, rtol=1e-4)
+    with pytest.raises(ValueError, match="Average the gradients"):
+        on_devices(1)
 
 
 @pytest.mark.parametrize("name", cases("twice", further=[name for name in WRONG_STEPS if name != "twice"]))
@@ -353,7 +438,7 @@ def test_sums_of_ones_own_that_do_not_weigh_the_update_are_refused():
 
 def test_within_an_untyped_map_a_declared_gradient_is_that_of_each_device():
     @mesh.shard_map(mesh=mesh.make((2,), ("data",)), in_specs=(jax.P(), jax.P("data")), out_specs=jax.P())
-    @statistics.updating
+    @in_a_step
     def averaged(params, x):
         return jax.lax.pmean(jax.grad(loss)(params, x), "data")
 
@@ -403,7 +488,7 @@ def test_the_updates_of_copies_on_devices_are_averaged_or_refused(check_vma):
 
     def on_devices(step):
         specs = {"in_specs": (jax.P(), jax.P("data")), "out_specs": jax.P(), "check_vma": check_vma}
-        return jax.jit(jax.shard_map(statistics.updating(step), mesh=mesh.make((2,), ("data",)), **specs))(FIRST, X)
+        return jax.jit(jax.shard_map(in_a_step(step), mesh=mesh.make((2,), ("data",)), **specs))(FIRST, X)
 
     (found,) = on_devices(lambda params, x: statistics.vjp(lambda params: shared(params, x), params)[1](1.0))
     np.testing.assert_allclose(mean_of(found), -MEAN / 2, rtol=1e-4)
@@ -437,7 +522,7 @@ def test_without_jit_a_step_sees_its_values():
 
 @pytest.mark.slow
 def test_an_attack_may_simulate_a_client_with_running_statistics():
-    observed = statistics.updating(jax.grad(loss))(FIRST, X)
+    (observed,) = statistics.vjp(lambda params: loss(params, X), FIRST)[1](1.0)
     found = attacks.invert(observed, lambda x: jax.grad(loss)(FIRST, x.reshape(8, 3)), (2, 4, 3, 1), KEY, steps=2)
     assert all(np.isfinite(x).all() for x in jax.tree.leaves(found))
 

@@ -13,8 +13,9 @@ from helpers import through_training as job
 from helpers.cases import cases
 from helpers.derivatives import check_forward, check_reverse, differences, moved
 from helpers.float64 import enable_x64
+from helpers.steps import in_a_step
 
-from jfed import _reverse, algorithms, clients, data, local, mesh, models, sampling, statistics
+from jfed import _reverse, algorithms, clients, data, local, mesh, models, sampling
 
 ROWS, IMAGES, TOKENS = job.examples_of((5,)), job.examples_of((8, 8, 3)), job.examples_of((4,), (4,))
 WIDE = {"dtype": jnp.float64, "param_dtype": jnp.float64}
@@ -198,11 +199,11 @@ def test_the_derivative_is_true_for_a_loss_within_a_transformation(name):
         changed = cohort._replace(weight=cohort.weight.at[0].mul(1 + change))
         return method.round(method.init(first), changed, job.KEY)[0].params
 
-    for_optimizers = statistics.updating(jax.grad(loss))(first)  # JAX keeps its programs
+    for_optimizers = in_a_step(jax.grad(loss))(first)  # JAX keeps its programs
     found = jax.jit(jax.jacrev(lambda change: in_transformations(loss, trained(change))))(0.0)
     right = (loss(trained(1e-6)) - loss(trained(-1e-6))) / 2e-6
     np.testing.assert_allclose(found, np.full(6, right), rtol=1e-5)
-    jax.tree.map(np.testing.assert_array_equal, statistics.updating(jax.grad(loss))(first), for_optimizers)
+    jax.tree.map(np.testing.assert_array_equal, in_a_step(jax.grad(loss))(first), for_optimizers)
 
 
 def of_features(model, params, examples):

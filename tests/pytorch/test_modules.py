@@ -11,12 +11,12 @@ import numpy as np
 import problem
 import pytest
 import torch
+from helpers.steps import in_a_step
 from pytorch.nets import Calling, Net, X
 from torch import nn
 
 from jfed import models, statistics, tree
 from jfed.models._from_torch import recording
-from jfed.statistics import updating
 
 KEY = jax.random.key(0)
 ROWS = torch.linspace(-2, 3, 12).reshape(4, 3).sin()
@@ -37,7 +37,7 @@ def check_training_step(module, x, padding=0):
         return jnp.sin(y).sum(), y
 
     params = model.init(KEY)
-    gradients, y = jax.jit(updating(jax.grad(loss, has_aux=True)))(params)
+    gradients, y = jax.jit(in_a_step(jax.grad(loss, has_aux=True)))(params)
     close(y, wanted := module.train()(x))
     wanted.sin().sum().backward()
     torch.optim.SGD(module.parameters(), 1).step()
@@ -105,7 +105,7 @@ def test_any_batch_size_computes_as_in_pytorch_and_one_row_keeps_its_axis():
     model = models.from_torch(module, ROWS[:1], pretrained=True)
     for rows in (1, 3, 4):
         close(model.apply(model.init(KEY), ROWS[:rows]), module(ROWS[:rows]).reshape(rows, 3))
-    gradients = jax.jit(updating(jax.grad(lambda params: model.apply(params, ROWS[:1], KEY).sum())))(model.init(KEY))
+    gradients = jax.jit(in_a_step(jax.grad(lambda params: model.apply(params, ROWS[:1], KEY).sum())))(model.init(KEY))
     assert not gradients["bn"]["running_var"].value.any() and gradients["bn"]["running_mean"].value.all()
 
 

@@ -6,10 +6,11 @@ import jax
 import numpy as np
 import pytest
 import torch
+from helpers.steps import in_a_step
 from pytorch.nets import Calling
 from torch import nn
 
-from jfed import models, statistics
+from jfed import models
 from jfed._jax import bodies
 from jfed.models._from_torch import exporting, recording
 from jfed.models._from_torch.operations import TABLE
@@ -36,9 +37,7 @@ MODULES = {
 def computed(module):
     model, key = models.from_torch(module, IMAGES, pretrained=True), jax.random.key(0)
     training = jax.value_and_grad(lambda params: jax.numpy.sin(model.apply(params, IMAGES.numpy(), key)).sum())
-    return jax.tree.leaves(
-        (statistics.updating(training)(model.init(key)), model.apply(model.init(key), IMAGES.numpy()))
-    )
+    return jax.tree.leaves((in_a_step(training)(model.init(key)), model.apply(model.init(key), IMAGES.numpy())))
 
 
 @pytest.mark.parametrize("name", MODULES)
