@@ -75,6 +75,7 @@ def hub(tmp_path, monkeypatch):
         monkeypatch.setattr(huggingface_hub, "model_info", huggingface_hub.HfApi(address).model_info)
         for name in _hub.download._TOKEN_VARIABLES:
             monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr("huggingface_hub.utils._http.time", types.SimpleNamespace(sleep=lambda seconds: None))
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         huggingface_hub.close_session()
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
