@@ -24,6 +24,7 @@ from jfed._base import _axis, _tracing
 from jfed._base._running import Label, Running, beside_statistics, in_step, is_running, statistics_of, with_statistics
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed._programs import _pruning
+from jfed._reverse import factors as _factors
 from jfed._reverse import steps as _steps
 from jfed._reverse import updates as _updates
 from jfed.core import Tree
@@ -181,7 +182,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
             changes = _pruning.labelled_terms(_backward_pass(summed, cotangent, "terms")[0], Label.CHANGE)
             totals = [x.array if x.is_pruned else total for total, x in zip(totals, changes, strict=True)]
             counting, _ = _needed(functools.partial(_counts, counting))
-        if bodies.primitives(counting.jaxpr) & _steps.SUMS:
+        if bodies.primitives(counting.jaxpr) & _factors.SUMS:
             passes = jaxpr_as_fun(counting)()
             totals = [total / jnp.maximum(count, 1) for total, count in zip(totals, passes, strict=True)]
         return gradients, totals
@@ -196,7 +197,7 @@ def _has_one_term(backward: ClosedJaxpr, results: list[Any]) -> bool:
         jaxpr.invars, jaxpr.eqns, results, jaxpr, dict(zip(jaxpr.constvars, backward.consts, strict=True))
     )
     needed = dataflow.without_unused(part, keeps_inputs=False)
-    return not needed.in_avals and not bodies.primitives(needed.jaxpr) & _steps.SUMS
+    return not needed.in_avals and not bodies.primitives(needed.jaxpr) & _factors.SUMS
 
 
 def _backward_pass(pull: Callable, cotangent: Tree, pulled: Literal["terms", "counts"]) -> tuple[ClosedJaxpr, bool]:
@@ -232,8 +233,9 @@ def scale(gradient: Tree, factor: jax.Array | float) -> Tree:
 def with_running_statistics(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
     """Extends an optimizer to models with running statistics, from which it subtracts their gradient unscaled.
 
-    `optimizer` gets zeros at `Running` nodes, so that they do not affect its norms, momenta and scales. Without such
-    nodes nothing changes. With them, it must be called in the step that takes the gradient; `updating` has an example.
+    `optimizer` gets zeros at `Running` nodes, so that they do not affect its norms, momenta and scales. So its masks
+    and guards do not reach them, and a statistic whose update is not finite stays as it is. Without such nodes nothing
+    changes. With them, it must be called in the step that takes the gradient; `updating` has an example.
     """
     extended = beside_statistics(optimizer)
 
@@ -244,6 +246,7 @@ def with_running_statistics(optimizer: optax.GradientTransformation) -> optax.Gr
                 "does not update running statistics. Decorate the function that takes the gradient and calls the "
                 "optimizer with @jfed.statistics.updating."
             )
-        return extended.update(updates, state, params, **extra_args)
+        finite = [jnp.where(jnp.isfinite(x), x, 0) for x in statistics_of(updates)]
+        return extended.update(with_statistics(updates, finite) if finite else updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(extended.init, update_fn)

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed._base import _tracing
-from jfed._base._running import in_step
+from jfed._base._running import Label, in_step
 from jfed._host import _xla_cpu
 from jfed._programs import _inventory
 from jfed.core import Tree
@@ -137,6 +137,8 @@ def with_running(tree: Tree, of: Tree) -> Tree:
     """
     if not has_running(tree):
         return tree
+    if _tracing.now().axes_of_step is not None:
+        Label.DROPPED.on(0.0)
     return jax.tree.map(lambda x, other: other if is_running(x) else x, tree, of, is_leaf=is_running)
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import enum
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -39,6 +40,7 @@ class Label(enum.StrEnum):
     UPDATE = "jfed_update_of_statistics"  # in the user's hands, from where a step is checked
     WEIGHED = "jfed_weighed_update"  # by `statistics.scale`
     PASSED = "jfed_passed_update"  # by the optimizer
+    DROPPED = "jfed_dropped_update"  # by `tree.with_running`, in a declared step
     HELD = "jfed_held_update"  # by `carried`, until it is
     RELEASED = "jfed_released_update"
 
@@ -96,12 +98,7 @@ def beside_statistics(optimizer: optax.GradientTransformation) -> optax.Gradient
         )
         with in_step():  # `optimizer` may be one of `with_running_statistics`
             moved, state = optimizer.update(weights, state, params, **extra_args)
-        steps = jax.tree.map(
-            lambda old, new: Label.PASSED.on(jax.tree.map(jnp.negative, old)) if is_running(old) else new,
-            updates,
-            moved,
-            is_leaf=is_running,
-        )
-        return steps, state
+        steps = [Label.PASSED.on(jnp.negative(x)) for x in statistics_of(updates)]
+        return with_statistics(moved, itertools.cycle(steps)), state  # `optax.lookahead` moves two copies
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)

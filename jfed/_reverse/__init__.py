@@ -13,6 +13,7 @@ is differentiated, so no loop of jfed, and none of a user's hook, has to be writ
     codes     refuses a derivative that would end at the integers of a compressed message
     updates   refuses a gradient at running statistics that could be mistaken for their update
     steps     refuses a step that does not move them by their mean update
+    factors   follows that update through the step
     modes     a forward mode for a function with a backward pass of its own
     zeros     keeps the NaN of a dropped client, or of a branch that is not taken, out of a backward pass
     extremes  `pmax` and `pmin` with a derivative

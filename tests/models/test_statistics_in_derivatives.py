@@ -273,6 +273,27 @@ def of_dynamic_scale(params, x):
     return jax.tree.map(lambda leaf: leaf / scale, gradient)
 
 
+def by_a_count(params, x):
+    count = (x != 0).sum()
+    return jax.tree.map(lambda leaf: leaf / count, statistics.scale(summed(params, x), count))
+
+
+def by_their_counts(params, x):
+    parts = [(jax.grad(loss)(params, rows), (rows != 0).sum()) for rows in x.reshape(2, 4, 3)]
+    total = optax.tree.add(*(statistics.scale(*part) for part in parts))
+    return jax.tree.map(lambda leaf: leaf / (x != 0).sum(), total)
+
+
+def applied_twice(params, x):
+    gradient = jax.grad(loss)(params, x)
+    return stepping(lambda *_: gradient)(stepping(lambda *_: gradient)(params, x), x)
+
+
+def at_perturbed_weights(params, x):
+    direction = tree.without_running(jax.grad(loss)(params, x))
+    return jax.grad(loss)(optax.tree.add_scale(params, 1e-6 / optax.tree.norm(direction), direction), x)
+
+
 def by_signs(params, x):
     return jax.tree.map(jnp.sign, jax.grad(loss)(params, x))
 
@@ -285,7 +306,8 @@ def with_state(optimizer):
     """A step whose optimizer has a state that is not known."""
 
     def step(params, x):
-        state = jax.lax.optimization_barrier(optimizer.init(params))
+        with jax.ensure_compile_time_eval():
+            state = optimizer.init(FIRST)
         return optax.apply_updates(params, optimizer.update(jax.grad(loss)(params, x), state, params)[0])
 
     return step
@@ -316,13 +338,16 @@ WRONG_STEPS = {
     "vjp": (stepping(by_vjp, optax.sgd(RATE)), "Wrap the whole optimizer"),
     "adam_before": before_the_wrapper(optax.scale_by_adam()),
     "momentum_before": before_the_wrapper(optax.trace(0.9)),
-    "decay_before": before_the_wrapper(optax.add_decayed_weights(1e-2)),
+    "decay_before": (with_state(optax.chain(optax.add_decayed_weights(1e-2), OPTIMIZER)), "the whole optimizer"),
     "noise_before": before_the_wrapper(optax.add_noise(0.01, 0.5, KEY)),
     "multi_steps": (with_state(optax.MultiSteps(OPTIMIZER, 2)), "optax.MultiSteps"),
     "signs": (stepping(by_signs), "Put all links"),
     "rounded": (stepping(rounded), "cannot count"),
     "by_examples": (stepping(lambda *a: optax.tree.scale(1 / 4, summed(*a, 8))), "Average the gradients"),
     "by_a_count": (stepping(lambda p, x: optax.tree.scale(1 / (x != 0).sum(), summed(p, x))), "scaled with the"),
+    "weighed_after_the_sum": (stepping(by_a_count), "Average the gradients"),
+    "ascent": (stepping(lambda *a: jax.tree.map(jnp.negative, jax.grad(loss)(*a))), "reverses their update"),
+    "applied_twice": (applied_twice, "other values than it was taken at"),
     "weighed_and_clipped": (
         stepping(lambda *a: statistics.scale(summed(*a), 1 / 2), optax.chain(CLIP, OPTIMIZER)),
         "also its clipping",
@@ -336,6 +361,9 @@ RIGHT_STEPS = {
     "vjp": stepping(by_vjp),
     "multi_steps": with_state(statistics.with_running_statistics(optax.MultiSteps(optax.sgd(RATE), 2))),
     "mean_of_eight": stepping(lambda *a: optax.tree.scale(1 / 8, summed(*a, 8))),
+    "by_their_counts": stepping(by_their_counts),
+    "perturbed_weights": stepping(at_perturbed_weights),
+    "no_turn": lambda params, x: step(jax.lax.fori_loop(0, 0, lambda _, params: step(params, x), params), x),
     "passed_by": stepping(lambda *a: tree.with_running(by_signs(*a), of=jax.grad(loss)(*a))),
     "declared": stepping(lambda *a: statistics.scale(rounded(*a), 1)),
     "scaled_by_hand": lambda p, x: optax.tree.add_scale(p, -RATE, statistics.scale(jax.grad(loss)(p, x), 1 / RATE)),
@@ -378,6 +406,48 @@ def test_a_step_that_leaves_its_update_to_the_caller_is_refused(name):
     }
     with pytest.raises(ValueError, match="Average the" if name == "updates" else "wrapped in with_running_statistics"):
         statistics.updating(steps[name])(FIRST, X)
+
+
+def test_a_step_freezes_them_only_if_it_says_so():
+    def of_weights(params, x):
+        gradient = jax.grad(lambda weights: loss(params | {"params": weights}, x))(params["params"])
+        return params | {"params": optax.tree.add_scale(params["params"], -RATE, gradient)}
+
+    with pytest.raises(ValueError, match="never applies the update"):
+        statistics.updating(of_weights)(FIRST, X)
+    frozen = stepping(lambda *a: tree.without_running(jax.grad(loss)(*a)), optax.sgd(RATE))
+    assert not mean_of(jax.jit(statistics.updating(frozen))(FIRST, X)).any()
+
+
+def test_a_gradient_from_outside_the_step_must_be_declared():
+    gradient = jax.jit(by_vjp)(FIRST, X)
+    with pytest.raises(ValueError, match="comes from outside"):
+        statistics.updating(stepping(lambda *_: gradient))(FIRST, X)
+    moved = jax.jit(statistics.updating(stepping(lambda *_: statistics.scale(gradient, 1))))(FIRST, X)
+    np.testing.assert_allclose(mean_of(moved), -mean_of(gradient))
+
+
+@pytest.mark.slow
+def test_a_step_of_two_models_must_apply_the_updates_of_both():
+    def of_both(first, second):
+        return step(first, X), jax.grad(loss)(second, X)
+
+    with pytest.raises(ValueError, match="returns the update"):
+        jax.eval_shape(statistics.updating(of_both), FIRST, FIRST)
+
+
+def test_a_batch_that_the_optimizer_skips_does_not_spoil_them():
+    guarded = statistics.with_running_statistics(optax.apply_if_finite(optax.sgd(RATE), 3))
+    after = jax.jit(statistics.updating(stepping(jax.grad(loss), guarded)))(FIRST, X * np.nan)
+    jax.tree.map(np.testing.assert_array_equal, after, FIRST)
+
+
+@pytest.mark.slow
+def test_lookahead_moves_those_of_both_its_copies():
+    ahead = statistics.with_running_statistics(optax.lookahead(optax.sgd(RATE), 2, 0.5))
+    ahead_step = stepping(lambda params, x: jax.grad(loss)(params.fast, x), ahead)
+    for params in jax.jit(statistics.updating(ahead_step))(optax.LookaheadParams.init_synced(FIRST), X):
+        np.testing.assert_allclose(mean_of(params), MEAN / 2, rtol=1e-4)
 
 
 @pytest.mark.slow

@@ -141,7 +141,7 @@ FAULTS = [
         "jfed/experiment/folder/_untraced.py",
         "[place, _described.described(x)]",
         "_described.described(x)",
-        "tests/experiment/test_edits.py -k in_order",
+        "tests/experiment/test_edits.py -k swap_places",
     ),
     Fault(
         "edits: only the last index of a compressor counts",
