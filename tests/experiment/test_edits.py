@@ -247,7 +247,10 @@ def test_objects_of_jfed_that_swap_places_between_containers_are_an_edit(parts, 
     assert [outcome(loaded(text, digit)) for digit in "778"] == ["silent", "silent", "refused"]
 
 
-@pytest.mark.parametrize("parts", ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}"])
+@pytest.mark.parametrize(
+    "parts",
+    ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}", "list(map(compress.top_k, order))"],
+)
 def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, monkeypatch):
     factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=os.environ.get('RATE') < '0.9')\n    "
     module = loaded(text_of("in_python", ("", f"{factory}parts = {parts}", "len(parts)")))
@@ -256,7 +259,7 @@ def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, mon
         monkeypatch.setenv("RATE", rate)
         (cell,) = cells_of([module.ours])
         checksums.append(_untraced.checksum(_declaration.of(cell.made().algorithm).untraced))
-    assert checksums[0] == checksums[1]
+    assert (checksums[0] == checksums[1]) != parts.startswith("list")
 
 
 def test_a_time_stamp_in_a_round_in_python_can_be_accepted(loaded, outcome):

@@ -141,7 +141,7 @@ FAULTS = [
         "jfed/experiment/folder/_untraced.py",
         "[place, _described.described(x)]",
         "_described.described(x)",
-        "tests/experiment/test_edits.py -k swap_places",
+        "tests/experiment/test_edits.py -k have_no_order",
     ),
     Fault(
         "edits: only the last index of a compressor counts",
