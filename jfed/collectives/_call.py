@@ -67,6 +67,8 @@ def on_any_axes(f: Collective) -> Collective:
         def called(tree: Tree) -> tuple[Tree]:
             return (_explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs),)
 
+        if name == "dedicated_servers_all_reduce":  # whose servers neither give nor get an update
+            return called(tree)[0]
         return _running.carried(name, called, tree, () if name.endswith("all_gather") else axis_name)[0]
 
     _marks.in_place_of(f, call)

@@ -479,6 +479,21 @@ def test_an_all_reduce_counts_an_update_once_for_each_device(total):
         on_devices(1)
 
 
+@pytest.mark.slow
+def test_a_sum_without_the_servers_counts_the_workers():
+    def on_devices(count):
+        def mean(params, x):
+            total = collectives.dedicated_servers_all_reduce(jax.grad(loss)(params, x), "data")
+            return optax.tree.scale(1 / count, total)
+
+        step = statistics.updating(stepping(mean))
+        return jax.jit(jax.vmap(step, (None, 0), axis_name="data"))(FIRST, X.reshape(2, 4, 3)[[0, 1, 0]])
+
+    with pytest.raises(ValueError, match="scaled with the gradient"):
+        on_devices(3)
+    np.testing.assert_allclose(mean_of(on_devices(2))[0], MEAN / 2, rtol=1e-4)
+
+
 @pytest.mark.parametrize("name", cases("twice", further=[name for name in WRONG_STEPS if name != "twice"]))
 def test_a_step_within_a_round_that_changes_an_update_is_refused(name):
     step, fix = WRONG_STEPS[name]
