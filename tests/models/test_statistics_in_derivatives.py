@@ -593,6 +593,8 @@ def test_a_pipeline_of_ones_own_moves_them_by_the_mean_update_of_its_microbatche
     step = statistics.updating(stepping(lambda parts, x: program(parts, x, 1 / 8)[1]))
     on_stages = jax.vmap(lambda: step(parts, X.reshape(2, 4, 3)), axis_name="pipe", axis_size=1)
     np.testing.assert_allclose(mean_of(jax.jit(on_stages)().blocks).ravel(), MEAN / 2, rtol=1e-4)
+    with pytest.raises(ValueError, match="Decorate the step of pipeline"):
+        jax.eval_shape(jax.vmap(lambda: program(parts, X.reshape(2, 4, 3), 1 / 8), axis_name="pipe", axis_size=1))
 
 
 def test_a_step_is_checked_whatever_it_returns():

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _reverse, statistics
-from jfed._base import _axis
+from jfed._base import _axis, _tracing
 from jfed._base._axis import shifted
 from jfed._distributed import _varying
 from jfed._host import _machine
@@ -32,7 +32,7 @@ from jfed.parallel.pipeline._links import Link, Wire, links_of
 from jfed.parallel.pipeline._split_backward import Phases, phases
 from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
-from jfed.tree import wide_dtype
+from jfed.tree import has_running, wide_dtype
 
 
 def run(
@@ -119,6 +119,12 @@ def run(
         start = _Carry._make([*buffers, state, no_loss, device.silence, device.silence])
         end, _ = _varying.with_varying_constants(axis_name, lambda: lax.scan(tick_fn, start, tables))
         result = weights.result(end.weights)
+        if weights.averages_statistics and has_running(result) and not _tracing.now().is_in_step:
+            raise ValueError(
+                "pipeline.run: the model has running statistics, whose update an optimizer would take for a gradient. "
+                "Decorate the step of pipeline and optimizer with @jfed.statistics.updating, and wrap that optimizer "
+                "in statistics.with_running_statistics."
+            )
         return end.loss, statistics.scale(result, 1 / schedule.microbatches) if weights.averages_statistics else result
 
     return program
