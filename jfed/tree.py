@@ -138,7 +138,7 @@ def with_running(tree: Tree, of: Tree) -> Tree:
     if not has_running(tree):
         return tree
     if _tracing.now().axes_of_step is not None:
-        Label.DROPPED.on(0.0)
+        Label.DROPPED.on(0.0)  # tells the check of a declared step that an update may be left out on purpose
     return jax.tree.map(lambda x, other: other if is_running(x) else x, tree, of, is_leaf=is_running)
 
 

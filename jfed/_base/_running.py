@@ -41,8 +41,8 @@ class Label(enum.StrEnum):
     WEIGHED = "jfed_weighed_update"  # by `statistics.scale`
     PASSED = "jfed_passed_update"  # by the optimizer
     DROPPED = "jfed_dropped_update"  # by `tree.with_running`, in a declared step
-    HELD = "jfed_held_update"  # by `carried`, until it is
-    RELEASED = "jfed_released_update"
+    HELD = "jfed_held_update"  # by `carried`, before its function
+    RELEASED = "jfed_released_update"  # by `carried`, after it
 
     def on(self, arrays: Tree, *details: object) -> Tree:
         """The same arrays with this label, which the details follow as words."""

@@ -188,7 +188,10 @@ class Updates(passes.Analysis[Array]):
             case [Label.RELEASED, place, times] if self._held.get(place, _MASK).was:
                 return [self._of_updates(eqn, [self._held[place]], int(times))]
         result = self._of_updates(eqn, operands) if any(x.was for x in operands) else _of_others(eqn, operands)
-        return [_MASK if aval.dtype == bool else result for aval in results]
+        # A mask that selects by size, as top-k does, alters an update. One that skips what is not finite does not.
+        by_size = eqn.primitive.name != "is_finite" and result.is_measure
+        by_size |= eqn.primitive.name in ("lt", "le", "gt", "ge") and bool(result.was)
+        return [_MASK._replace(is_measure=by_size) if aval.dtype == bool else result for aval in results]
 
     def _of_scan(self, scan: bodies.Scan, operands: list[Array]) -> list[Array]:
         """Counts the updates that a scan adds up."""
@@ -297,6 +300,8 @@ def _effect(eqn: JaxprEqn, operands: list[Array], factor: float) -> tuple[float,
     """The factor of an update after an operation, from that which all its updates have, and what else it does."""
     name, others = eqn.primitive.name, [x for x in operands if not x.was]
     match name:
+        case "mul" | "select_n" if others and others[0].is_measure:
+            return factor, Was.ALTERED
         case "name" if label_of(eqn) == [Label.PASSED]:
             return factor, Was.PASSED
         case "name" if label_of(eqn) == [Label.WEIGHED]:

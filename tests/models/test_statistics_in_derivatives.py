@@ -298,6 +298,10 @@ def by_signs(params, x):
     return jax.tree.map(jnp.sign, jax.grad(loss)(params, x))
 
 
+def sparsified(keep):
+    return stepping(lambda *a: jax.tree.map(keep, jax.grad(loss)(*a))), "let the update pass"
+
+
 def rounded(params, x):
     return jax.tree.map(lambda leaf: jnp.round(2**20 * leaf) / 2**20, jax.grad(loss)(params, x))
 
@@ -342,6 +346,8 @@ WRONG_STEPS = {
     "noise_before": before_the_wrapper(optax.add_noise(0.01, 0.5, KEY)),
     "multi_steps": (with_state(optax.MultiSteps(OPTIMIZER, 2)), "optax.MultiSteps"),
     "signs": (stepping(by_signs), "Put all links"),
+    "selected": sparsified(lambda leaf: jnp.where(jnp.abs(leaf) > 1, leaf, 0)),
+    "multiplied": sparsified(lambda leaf: leaf * (leaf > 0)),
     "rounded": (stepping(rounded), "cannot count"),
     "by_examples": (stepping(lambda *a: optax.tree.scale(1 / 4, summed(*a, 8))), "Average the gradients"),
     "by_a_count": (stepping(lambda p, x: optax.tree.scale(1 / (x != 0).sum(), summed(p, x))), "scaled with the"),
