@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import optax
 import torch
 
 from jfed import models, report, statistics, tree
@@ -150,15 +151,19 @@ def in_jax(module: torch.nn.Module, x: torch.Tensor, output: str | None) -> Resu
         y = model.apply(params, x, key)
         return jax.numpy.sin(y).sum(), y
 
-    def gradient(params: Any, x: Any, key: Any) -> tuple:
+    optimizer = statistics.with_running_statistics(optax.sgd(1.0))
+
+    @statistics.updating
+    def descent(params: Any, x: Any, key: Any) -> tuple:
         _, pull, y = statistics.vjp(lambda params: loss(params, x, key), params, has_aux=True)
-        return pull(1.0)[0], y
+        return optimizer.update(pull(1.0)[0], optimizer.init(params))[0], y
 
     def by_name(arrays: Any) -> dict[str, Any]:
         return {path.replace("/", "."): x for path, x in tree.by_path(arrays, statistics.is_running).items()}
 
     for mode, key in (("eval", None), ("train", jax.random.key(0))):
-        gradients, y = jax.jit(models.with_cpu_kernels(gradient))(params, x.numpy(), key)
+        updates, y = jax.jit(models.with_cpu_kernels(descent))(params, x.numpy(), key)
+        gradients = jax.tree.map(np.negative, updates)
         found |= {f"{mode} outputs": np.asarray(y), f"{mode} gradients": joined(by_name(tree.trained(gradients)))}
     return found | {"statistics": joined(by_name(tree.untrained(jax.tree.map(np.subtract, params, gradients))))}
 

@@ -21,7 +21,16 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 
 from jfed import _reverse
 from jfed._base import _axis, _tracing
-from jfed._base._running import Label, Running, beside_statistics, in_step, is_running, statistics_of, with_statistics
+from jfed._base._running import (
+    Label,
+    Running,
+    beside_statistics,
+    in_step,
+    is_running,
+    require_step,
+    statistics_of,
+    with_statistics,
+)
 from jfed._jax import bodies, compatibility, dataflow, programs
 from jfed._programs import _pruning
 from jfed._reverse import factors as _factors
@@ -90,9 +99,8 @@ def measure(output: Tree, old: Tree, new: Tree) -> Tree:
     Returns:
       `output`, unchanged.
 
-    >>> _, pull = vjp(lambda mean: 7 * measure(1.0, mean.value, 2.0), Running(jnp.array(5.0)))
-    >>> print(pull(1.0)[0].value)
-    3.0
+    >>> print(measure(1.0, old=jnp.array(5.0), new=jnp.array(2.0)))
+    1.0
     """
     if not _tracing.now().is_in_step:
         return _updates.without_gradient_at(old, output)
@@ -138,9 +146,8 @@ def _measure_backward(change: Tree, output: Tree) -> tuple[Tree, Tree, None]:
 _measure.defvjp(_measure_forward, _measure_backward)
 
 
-@in_step()
 def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
-    """`jax.vjp` for a step, whose gradient at running statistics is their mean update over the forward passes.
+    """`jax.vjp` for a declared step, whose gradient at running statistics is their mean update over the forward passes.
 
     The sum of several changes would overshoot the batch statistics, and could make a variance negative. A pass counts
     for the layers that it uses, if the function's result depends on them. Only `measure` contributes to this gradient:
@@ -155,10 +162,20 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
       `(result, pull)` or `(result, pull, aux)`, as `jax.vjp` does.
 
     >>> twice = lambda mean: measure(1.0, mean.value, 2.0) + measure(1.0, mean.value, 4.0)
-    >>> _, pull = vjp(twice, Running(jnp.array(5.0)))
-    >>> print(pull(1.0)[0].value)
-    2.0
+    >>> optimizer = with_running_statistics(optax.sgd(0.1))
+    >>> @updating
+    ... def step(mean):
+    ...     (gradient,) = vjp(twice, mean)[1](1.0)
+    ...     return optax.apply_updates(mean, optimizer.update(gradient, optimizer.init(mean))[0])
+    >>> print(step(Running(jnp.array(5.0))).value)
+    3.0
     """
+    require_step("statistics.vjp", primals)
+    return _vjp(function, *primals, has_aux=has_aux)
+
+
+@in_step()
+def _vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     result, summed, *aux = jax.vjp(function, *primals, has_aux=has_aux)  # type: ignore[call-overload]
     if not any(map(is_running, jax.tree.leaves(primals, is_leaf=is_running))):
         return result, summed, *aux

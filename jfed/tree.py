@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed._base import _tracing
-from jfed._base._running import Label, in_step
+from jfed._base._running import Label, in_step, require_step
 from jfed._host import _xla_cpu
 from jfed._programs import _inventory
 from jfed.core import Tree
@@ -190,7 +190,7 @@ def sum_and_gradient(total: Callable) -> Callable:
     Float16 ends at 65504, and the gradients of many examples may add up to more. So if a model computes in float16, the
     sum is divided by a power of two near the count before it is differentiated, and the gradient multiplied in float32.
     The change of running statistics is the mean over the forward passes, multiplied by the count; no
-    penalty on the parameters adds to it.
+    penalty on the parameters adds to it. With such statistics, call it in a round or in `statistics.updating`.
 
     `total(params, ...)` returns `(sum, count)`, [] float32 or better each, and any further results. The count is a
     number of examples or tokens, or None for a mean, whose gradient stays a mean.
@@ -200,8 +200,12 @@ def sum_and_gradient(total: Callable) -> Callable:
     120000.0
     """
 
-    @in_step()
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
+        require_step("tree.sum_and_gradient", args[0])
+        return differentiated(*args)
+
+    @in_step()
+    def differentiated(*args: Any) -> tuple[tuple, Tree]:
         floats = _inventory.floats(jax.make_jaxpr(functools.partial(total))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does
 

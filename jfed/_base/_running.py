@@ -86,6 +86,16 @@ def in_step() -> Iterator[None]:
         yield
 
 
+def require_step(where: str, params: Tree) -> None:
+    """Refuses to hand out an update of running statistics where nothing checks what becomes of it."""
+    if statistics_of(params) and not _tracing.now().is_in_step:
+        raise ValueError(
+            f"{where}: the model has running statistics, whose update an optimizer would take for a gradient. Decorate "
+            "the step of gradient and optimizer with @jfed.statistics.updating, and wrap that optimizer in "
+            "statistics.with_running_statistics."
+        )
+
+
 def beside_statistics(optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
     """`statistics.with_running_statistics` for updates that come from `statistics.vjp` or from trained models."""
     optimizer = optax.with_extra_args_support(optimizer)

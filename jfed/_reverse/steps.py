@@ -18,7 +18,7 @@ _GIVEN = (
 _RETURNED = (
     "statistics.updating: the step returns the update of running statistics, which an optimizer outside it would take "
     "for a gradient. Call the optimizer within the step, wrapped in with_running_statistics. To look at the update, "
-    "take it by jfed.statistics.vjp, without the decorator."
+    "return what that optimizer gives."
 )
 _UNUSED = (
     "statistics.updating: the step never applies the update of running statistics, so they would not change. Take the "

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, Literal, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -21,8 +21,21 @@ Send = Callable[[jax.Array, Axis, Any, Any], jax.Array]
 
 Collective = TypeVar("Collective", bound=Callable[..., Tree])
 
+Summed = Literal["all", "some", "none"]
+"""Which devices of the axis a collective adds up, by which the check of a step counts updates of running statistics."""
 
-def collective(f: Collective) -> Collective:
+
+def gather(f: Collective) -> Collective:
+    """`collective` for an all-gather."""
+    return collective(f, "none")
+
+
+def of_workers(f: Collective) -> Collective:
+    """`collective` for a sum in which some devices neither give nor get anything."""
+    return collective(f, "some")
+
+
+def collective(f: Collective, summed: Summed = "all") -> Collective:
     """Decorates `f(x, axis_name, **options)`: each call is a program named `f`, which lints and profiles show.
 
     Options are numbers of devices. With `send=`, which may belong to the caller's program, `f` is part of that.
@@ -31,7 +44,7 @@ def collective(f: Collective) -> Collective:
     @functools.cache
     def program(axis_name: Axis, options: tuple[tuple[str, int | None], ...]) -> Callable[[Tree], Tree]:
         def named(x: Tree) -> Tree:
-            return on_any_axes(f)(x, axis_name, **dict(options))
+            return on_any_axes(f, summed)(x, axis_name, **dict(options))
 
         named.__name__ = f.__name__
         return jax.jit(named)
@@ -39,7 +52,7 @@ def collective(f: Collective) -> Collective:
     @functools.wraps(f)
     def call(x: Tree, axis_name: Axis, **options: Any) -> Tree:
         if "send" in options:
-            return on_any_axes(f)(x, axis_name, **options)
+            return on_any_axes(f, summed)(x, axis_name, **options)
         for name, value in options.items():
             if value is not None:
                 _validate.at_least_one(f.__name__, name, value, "give a number of devices, such as 2")
@@ -53,7 +66,7 @@ def collective(f: Collective) -> Collective:
     return cast(Collective, call)
 
 
-def on_any_axes(f: Collective) -> Collective:
+def on_any_axes(f: Collective, summed: Summed = "all") -> Collective:
     """Lets `f(x, axis_name, **options)` take arrays that are split over further, explicit axes of the mesh."""
     name = getattr(f, "__name__", "own")
 
@@ -67,9 +80,9 @@ def on_any_axes(f: Collective) -> Collective:
         def called(tree: Tree) -> tuple[Tree]:
             return (_explicit.called(lambda tree, options: f(tree, axis_name, **options), tree, options, specs=specs),)
 
-        if name == "dedicated_servers_all_reduce":  # whose servers neither give nor get an update
+        if summed == "some":  # the check follows its operations
             return called(tree)[0]
-        return _running.carried(name, called, tree, () if name.endswith("all_gather") else axis_name)[0]
+        return _running.carried(name, called, tree, axis_name if summed == "all" else ())[0]
 
     _marks.in_place_of(f, call)
     return cast(Collective, call)

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed._base._axis import among, cut, joined, permute, uncut, vary
-from jfed.collectives._call import Axis, Send, collective, over_vectors
+from jfed.collectives._call import Axis, Send, collective, gather, over_vectors
 from jfed.collectives.ring import plainly, rows_of
 from jfed.core import Tree
 
@@ -37,7 +37,7 @@ def halving_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) ->
     return joined(lambda rows: _halved(rows, axis_name, n, send), vary(x, axis_name), lead=1)
 
 
-@collective
+@gather
 def doubling_all_gather(x: Tree, axis_name: Axis) -> Tree:
     """Gives every device the arrays of all devices by recursive doubling, in log2 n rounds.
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed._base._axis import among, cut, joined, permute, uncut, vary
-from jfed.collectives._call import Axis, Send, collective, over_vectors
+from jfed.collectives._call import Axis, Send, collective, gather, of_workers, over_vectors
 from jfed.collectives.ring import plainly, rows_of, whole_ring
 from jfed.core import Tree
 
@@ -41,7 +41,7 @@ def direct_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) -> 
     return joined(one, vary(x, axis_name), lead=1)
 
 
-@collective
+@gather
 def direct_all_gather(x: Tree, axis_name: Axis) -> Tree:
     """Gives every device the arrays of all devices, which send them to all others in one round.
 
@@ -110,7 +110,7 @@ def sharded_servers_all_reduce(x: Tree, axis_name: Axis, *, servers: int | None 
     return over_vectors(lambda v, n: _served(v, axis_name, _among_workers(n, servers), servers), x, axis_name)
 
 
-@collective
+@of_workers
 def dedicated_servers_all_reduce(x: Tree, axis_name: Axis, *, servers: int = 1) -> Tree:
     """Sums over workers at the last s devices of the axis, which are servers without data.
 

@@ -27,7 +27,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed._base._axis import cut, joined, permute, uncut, vary
-from jfed.collectives._call import Axis, Send, collective, divisor, over_vectors
+from jfed.collectives._call import Axis, Send, collective, divisor, gather, over_vectors
 from jfed.core import Tree
 
 
@@ -120,7 +120,7 @@ def ring_reduce_scatter(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tr
     return joined(one, vary(x, axis_name), lead=1)
 
 
-@collective
+@gather
 def ring_all_gather(x: Tree, axis_name: Axis, *, send: Send = plainly) -> Tree:
     """Gives every device the arrays of all devices, as `lax.all_gather`, in n - 1 hops around a ring.
 
@@ -222,7 +222,7 @@ def hierarchical_all_reduce(x: Tree, axis_name: Axis, *, group: int | None = Non
     return over_vectors(sum_vector, x, axis_name)
 
 
-@collective
+@gather
 def hierarchical_all_gather(x: Tree, axis_name: Axis, *, group: int | None = None) -> Tree:
     """Gives every device the arrays of all devices, across groups first, so that each array enters a group once.
 

@@ -16,7 +16,7 @@ import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jfed import compress, tree
-from jfed._base import _origins, _validate
+from jfed._base import _origins, _running, _validate
 from jfed._base._validate import takes
 from jfed._distributed import _explicit
 from jfed._programs import _nan
@@ -273,7 +273,7 @@ def split(
 
     def sent_fn(params: Tree, batch: Tree, key: jax.Array) -> dict:
         up = {name: send_fn(name, params["parties"][name], batch[name], key) for name in parties if name != holder}
-        _, _, down = answer_fn(params, batch, up, key)
+        _, _, down = _running.in_step()(answer_fn)(params, batch, up, key)
         return {name: {"up": up[name], "down": down[name]} for name in up}
 
     return Split(init_fn, apply_fn, loss_fn, sent_fn, send_fn, answer_fn, learn_fn, holder)

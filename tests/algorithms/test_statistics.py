@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import problem
 import pytest
+from helpers.steps import in_a_step
 from jax.flatten_util import ravel_pytree
 
 from jfed import algorithms, compress, gossip, local, models, statistics
@@ -204,7 +205,7 @@ PENALISED = {  # the loss, and the share of the measured change that arrives
 def test_no_penalty_adds_to_the_gradient_of_statistics(name):
     loss, share = PENALISED[name]
     params = START | {"w": jnp.array([1.0, -3.0])}
-    gradient = jax.jit(sum_and_gradient(lambda p: (loss(p), None)))(params)[1]
+    gradient = jax.jit(in_a_step(sum_and_gradient(lambda p: (loss(p), None))))(params)[1]
     np.testing.assert_allclose(gradient["seen"].value, share * 0.5 * (START["seen"].value - ROW), rtol=1e-6)
     np.testing.assert_allclose(gradient["w"], in_step()(jax.grad(loss))(params)["w"], rtol=1e-5)
 

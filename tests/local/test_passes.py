@@ -7,6 +7,7 @@ import optax
 import pytest
 from flax import linen, nnx
 from helpers.cases import cases
+from helpers.steps import in_a_step
 from jax.sharding import PartitionSpec
 
 from jfed import mesh, models, parallel, statistics, tree
@@ -38,7 +39,7 @@ PASSES = {
 
 
 def gradient_of(total):
-    return jax.jit(tree.sum_and_gradient(lambda params: (total(params), None)))(PARAMS)[1]
+    return jax.jit(in_a_step(tree.sum_and_gradient(lambda params: (total(params), None))))(PARAMS)[1]
 
 
 @pytest.mark.parametrize("name", PASSES)
@@ -136,7 +137,8 @@ def test_a_second_pass_for_features_measures_what_one_pass_does(name):
 
     def changes(loss):
         batch = Batch(IMAGES, jnp.arange(4) < 3, KEY)
-        gradient = jax.jit(lambda params: mean_of(of_loss(loss)(None, None, params, lambda ahead: batch)))(params)
+        step = in_a_step(lambda params: mean_of(of_loss(loss)(None, None, params, lambda ahead: batch)))
+        gradient = jax.jit(step)(params)
         nodes = filter(statistics.is_running, jax.tree.leaves(gradient, is_leaf=statistics.is_running))
         return np.concatenate(jax.tree.leaves(list(nodes)))
 

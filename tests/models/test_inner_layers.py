@@ -144,6 +144,7 @@ def test_outputs_and_methods_get_standardised_inputs_and_other_arguments_as_they
     ],
 )
 def test_any_loss_moves_running_statistics_once_by_the_real_rows(loss):
+    @in_a_step
     def gradient(params):
         return statistics.vjp(lambda params: loss(batch_of(NORMALISED, params, KEY)).sum(), params)[1](1.0)[0]
 

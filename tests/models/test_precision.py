@@ -226,7 +226,7 @@ def test_two_passes_still_average_their_running_statistics():
         def twice(p):
             return model.apply(p, IMAGES, KEY).sum() + model.apply(p, 2 * IMAGES, KEY).sum(), None
 
-        return tree.untrained(jax.jit(tree.sum_and_gradient(twice))(model.init(KEY))[1])
+        return tree.untrained(jax.jit(in_a_step(tree.sum_and_gradient(twice)))(model.init(KEY))[1])
 
     model = KINDS["resnet"][0]()
     assert error(statistics(models.rematerialised(float16(model))), statistics(model)) < 0.01

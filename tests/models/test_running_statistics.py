@@ -9,6 +9,7 @@ import pytest
 from flax import linen, nnx
 from helpers.steps import in_a_step
 
+from jfed._base._running import in_step
 from jfed._base._validate import takes
 from jfed.models import from_linen, from_nnx
 from jfed.statistics import Running, is_running, vjp
@@ -229,5 +230,5 @@ def test_second_derivatives_are_those_of_the_loss_alone():
         (grads,) = vjp(lambda p: jnp.sum(jnp.sin(model.apply(p, X, KEY))), p)[1](1.0)
         return sum(jnp.vdot(a, b) for a, b in zip(*map(jax.tree.leaves, (grads, direction)), strict=True))
 
-    found, expected = (jax.jit(jax.grad(slope))(params, direction) for direction in (ones, no_statistics))
+    found, expected = (jax.jit(jax.grad(in_step()(slope)))(params, direction) for direction in (ones, no_statistics))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-4), found, expected)

@@ -599,8 +599,19 @@ def test_a_pipeline_of_ones_own_moves_them_by_the_mean_update_of_its_microbatche
     step = statistics.updating(stepping(lambda parts, x: program(parts, x, 1 / 8)[1]))
     on_stages = jax.vmap(lambda: step(parts, X.reshape(2, 4, 3)), axis_name="pipe", axis_size=1)
     np.testing.assert_allclose(mean_of(jax.jit(on_stages)().blocks).ravel(), MEAN / 2, rtol=1e-4)
-    with pytest.raises(ValueError, match="Decorate the step of pipeline"):
+    with pytest.raises(ValueError, match="pipeline.run: .* Decorate the step"):
         jax.eval_shape(jax.vmap(lambda: program(parts, X.reshape(2, 4, 3), 1 / 8), axis_name="pipe", axis_size=1))
+
+
+@pytest.mark.parametrize(
+    "gradient",
+    [by_vjp, lambda params, x: tree.sum_and_gradient(lambda params: (loss(params, x), None))(params)[1]],
+    ids=["vjp", "sum_and_gradient"],
+)
+def test_no_update_is_handed_out_beside_a_step(gradient):
+    with pytest.raises(ValueError, match="Decorate the step of gradient and optimizer"):
+        jax.eval_shape(stepping(gradient, optax.sgd(RATE)), FIRST, X)
+    np.testing.assert_allclose(mean_of(statistics.updating(stepping(gradient))(FIRST, X)), MEAN / 2, rtol=1e-4)
 
 
 def test_a_step_is_checked_whatever_it_returns():
@@ -615,7 +626,7 @@ def test_without_jit_a_step_sees_its_values():
 
 @pytest.mark.slow
 def test_an_attack_may_simulate_a_client_with_running_statistics():
-    (observed,) = statistics.vjp(lambda params: loss(params, X), FIRST)[1](1.0)
+    observed = in_a_step(jax.grad(loss))(FIRST, X)
     found = attacks.invert(observed, lambda x: jax.grad(loss)(FIRST, x.reshape(8, 3)), (2, 4, 3, 1), KEY, steps=2)
     assert all(np.isfinite(x).all() for x in jax.tree.leaves(found))
 
@@ -625,7 +636,7 @@ def test_around_an_untyped_map_they_move_by_their_mean_or_the_step_is_refused():
     def split(params, x):
         return jax.lax.pmean(loss(params, x), "data")
 
-    (found,) = jax.jit(lambda: statistics.vjp(lambda params: split(params, X), FIRST)[1](1.0))()
+    (found,) = jax.jit(in_a_step(lambda: statistics.vjp(lambda params: split(params, X), FIRST)[1](1.0)))()
     h = nn.Dense(2).apply({"params": FIRST["params"]["Dense_0"]}, X).reshape(2, 4, 2)
     change = found["batch_stats"].value["BatchNorm_0"]
     np.testing.assert_allclose(change["mean"], -h.mean((0, 1)) / 2, rtol=1e-4)

@@ -209,6 +209,20 @@ FAULTS = [
         "tests/models/test_statistics_in_derivatives.py -k vjp_serves",
     ),
     Fault(
+        "updates: they are handed out beside a step",
+        "jfed/_base/_running.py",
+        "if statistics_of(params) and not _tracing.now().is_in_step:",
+        "if False:",
+        "tests/models/test_statistics_in_derivatives.py -k handed_out",
+    ),
+    Fault(
+        "updates: a mask may select them by their size",
+        "jfed/_reverse/factors.py",
+        'by_size |= eqn.primitive.name in ("lt", "le", "gt", "ge") and bool(result.was)',
+        "by_size |= False",
+        "tests/models/test_statistics_in_derivatives.py -k multiplied",
+    ),
+    Fault(
         "updates: their sign does not count",
         "jfed/_reverse/factors.py",
         "-sign * (update.factor or 0.0), update",

@@ -4,6 +4,7 @@ import jax
 import numpy as np
 import pytest
 import torch
+from helpers.steps import in_a_step
 from torch import nn
 
 from jfed import models, statistics, tree
@@ -136,7 +137,7 @@ def test_a_loss_without_the_logits_moves_running_statistics_by_the_real_rows(vae
         z = model.call(params, "encode", **given) if by_call else model.layers(params, **given)["encoder"].output
         return z.sum()
 
-    gradient = jax.jit(lambda params: statistics.vjp(loss, params)[1](1.0)[0])(params)
+    gradient = jax.jit(in_a_step(lambda params: statistics.vjp(loss, params)[1](1.0)[0]))(params)
     close(tree.by_path(gradient)["encoder/1/running_mean/value"], -0.1 * module.encoder[0](ROWS[:2]).mean(0))
 
 

@@ -18,6 +18,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jfed import _reverse, statistics, tree
 from jfed import mesh as meshes
+from jfed._base import _running
 from jfed._host import _machine
 from jfed._jax import bodies
 from jfed._training import _keys, _optimizer
@@ -204,7 +205,7 @@ def _accumulated(functions: Functions, recompute: bool) -> Callable:
         chunk = parts._replace(blocks=jax.tree.map(lambda x: x[0], parts.blocks))
 
         def of_microbatch(batch: Tree) -> tuple[jax.Array, Parts]:
-            value, pull = statistics.vjp(lambda parts: loss(parts, batch), chunk)
+            value, pull = _running.in_step()(statistics.vjp)(lambda parts: loss(parts, batch), chunk)
             return value, *pull(jnp.ones_like(value))
 
         value, total = _workers.added_up(of_microbatch, batch)

@@ -18,7 +18,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
 from jfed import statistics
-from jfed._base import _axis, _validate
+from jfed._base import _axis, _running, _validate
 from jfed._jax import bodies, operations, passes, programs
 from jfed._jax.dataflow import Dataflow, variables
 from jfed._jax.operations import Kind
@@ -56,7 +56,7 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
     """
 
     def joint(params: Tree, h: Tree, dy: Tree) -> tuple:
-        y, pull = statistics.vjp(f, params, h)
+        y, pull = _running.in_step()(statistics.vjp)(f, params, h)
         return y, *pull(dy)
 
     y = jax.eval_shape(f, params, h)

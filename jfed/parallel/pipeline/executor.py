@@ -20,7 +20,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jfed import _reverse, statistics
-from jfed._base import _axis, _tracing
+from jfed._base import _axis, _running
 from jfed._base._axis import shifted
 from jfed._distributed import _varying
 from jfed._host import _machine
@@ -32,7 +32,7 @@ from jfed.parallel.pipeline._links import Link, Wire, links_of
 from jfed.parallel.pipeline._split_backward import Phases, phases
 from jfed.parallel.pipeline.weights import Gradient, Weights, assigned, read, written
 from jfed.parallel.schedules import BACKWARD, FORWARD, INPUT_GRADIENT, WEIGHT_GRADIENT, Schedule
-from jfed.tree import has_running, wide_dtype
+from jfed.tree import wide_dtype
 
 
 def run(
@@ -119,12 +119,8 @@ def run(
         start = _Carry._make([*buffers, state, no_loss, device.silence, device.silence])
         end, _ = _varying.with_varying_constants(axis_name, lambda: lax.scan(tick_fn, start, tables))
         result = weights.result(end.weights)
-        if weights.averages_statistics and has_running(result) and not _tracing.now().is_in_step:
-            raise ValueError(
-                "pipeline.run: the model has running statistics, whose update an optimizer would take for a gradient. "
-                "Decorate the step of pipeline and optimizer with @jfed.statistics.updating, and wrap that optimizer "
-                "in statistics.with_running_statistics."
-            )
+        if weights.averages_statistics:
+            _running.require_step("pipeline.run", result)
         return end.loss, statistics.scale(result, 1 / schedule.microbatches) if weights.averages_statistics else result
 
     return program
@@ -238,7 +234,7 @@ def _output_gradient(device: _Device, tick: _Tick, carry: _Carry, then: Parts) -
             losses = device.functions.leave(leave, y, read(device.batch, tick.microbatch))
             return jnp.sum(losses.astype(loss.dtype)) * device.scale
 
-        value, pull = statistics.vjp(total, then.leave, y)
+        value, pull = _running.in_step()(statistics.vjp)(total, then.leave, y)
         of_leave, dy = pull(jnp.ones_like(value))
         return dy, device.weights.learn(state, Gradient(leave=of_leave)), loss + value
 
@@ -252,7 +248,7 @@ def _sent_back(device: _Device, tick: _Tick, carry: _Carry, then: Parts, dh: Tre
 
     def entered(state: Any) -> Any:
         batch = read(device.batch, tick.microbatch)
-        _, pull = statistics.vjp(lambda enter: device.functions.enter(enter, batch), then.enter)
+        _, pull = _running.in_step()(statistics.vjp)(lambda enter: device.functions.enter(enter, batch), then.enter)
         return device.weights.learn(state, Gradient(enter=pull(dh)[0]))
 
     state = _one_of([tick.first], [entered], carry.weights)

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jfed._base import _validate
+from jfed._base import _running, _validate
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed.core import Tree
@@ -59,6 +59,7 @@ def total_and_gradient(where: str, loss: Callable) -> Callable[..., tuple[Total,
     """Differentiates a loss of `total_of`: `(params, batch, key) -> (Total, gradient of its loss)`."""
     total_loss = total_of(where, loss)
 
+    @_running.in_step()
     def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[Total, Tree]:
         (total, count), gradient = sum_and_gradient(total_loss)(params, batch, key)
         return Total(total, count), gradient
