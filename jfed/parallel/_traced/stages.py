@@ -16,6 +16,7 @@ from jax.extend.core import ClosedJaxpr, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jfed import statistics
+from jfed._base import _running
 from jfed._jax import axes, operations
 from jfed._jax.dataflow import Dataflow, last_uses, variables
 from jfed.models._rewrites._segments import recomputed
@@ -121,7 +122,7 @@ def gradient(
     def with_gradients(*arrays: jax.Array) -> list[jax.Array]:
         *others, key = arrays[len(copies) :]
         params = list(arrays[: len(copies)]), [statistics.Running(x) for x in others[: len(shared)]]
-        differentiated = sum_and_gradient(recomputed(loss) if segments else loss)
+        differentiated = _running.in_step()(sum_and_gradient(recomputed(loss) if segments else loss))
         (total, counted), gradients = differentiated(params, others[len(shared) :], key)
         return [total, jnp.ones_like(total) if counted is None else counted, *jax.tree.leaves(gradients)]
 
