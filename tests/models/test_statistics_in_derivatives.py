@@ -426,7 +426,7 @@ def test_a_step_freezes_them_only_if_it_says_so():
 
 
 def test_a_gradient_from_outside_the_step_must_be_declared():
-    gradient = jax.jit(by_vjp)(FIRST, X)
+    gradient = jax.jit(in_a_step(by_vjp))(FIRST, X)
     with pytest.raises(ValueError, match="comes from outside"):
         statistics.updating(stepping(lambda *_: gradient))(FIRST, X)
     moved = jax.jit(statistics.updating(stepping(lambda *_: statistics.scale(gradient, 1))))(FIRST, X)
