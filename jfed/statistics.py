@@ -57,6 +57,7 @@ def updating[Step: Callable[..., Any]](step: Step) -> Step:
     jfed's methods need no such declaration. The step must be pure, as for `jax.jit`. A derivative through it is its
     finite difference, as that through a round. The step must hold the optimizer too, and is refused unless its
     sums and factors show that the statistics move by their mean update.
+    Under `jax.disable_jit` there is no program to check.
 
     >>> optimizer = with_running_statistics(optax.sgd(0.1))
     >>> @updating

@@ -199,13 +199,18 @@ def sum_and_gradient(total: Callable) -> Callable:
     >>> print(sum_and_gradient(half)(jnp.float16(1), jnp.full(4, 3e4, jnp.float16))[1])
     120000.0
     """
+    return _sum_and_gradient("tree.sum_and_gradient", total, is_users=True)
+
+
+def _sum_and_gradient(where: str, total: Callable, *, is_users: bool = False) -> Callable:
+    """The same for the function `where` of the kit, whose own rounds are spared the check of a user's step."""
 
     def gradient_fn(*args: Any) -> tuple[tuple, Tree]:
-        require_step("tree.sum_and_gradient", args[0])
-        return differentiated(*args)
+        require_step(where, args[0])
+        return differentiated(is_users or _tracing.now().axes_of_step is not None, *args)
 
     @in_step()
-    def differentiated(*args: Any) -> tuple[tuple, Tree]:
+    def differentiated(is_checked: bool, *args: Any) -> tuple[tuple, Tree]:
         floats = _inventory.floats(jax.make_jaxpr(functools.partial(total))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does
 
@@ -220,7 +225,7 @@ def sum_and_gradient(total: Callable) -> Callable:
         params, *others = args
         if has_running(params):
             value, pull, (near, *found) = vjp(lambda params: divided(params, *others), params, has_aux=True)
-            with _tracing.changed(pulls_statistics="sums"):  # spares every round the check of a user's step
+            with _tracing.changed(pulls_statistics=None if is_checked else "sums"):
                 (gradient,) = pull(jnp.ones_like(value))
         else:
             (_, (near, *found)), gradient = jax.value_and_grad(divided, has_aux=True)(*args)

@@ -110,7 +110,7 @@ def of_loss(loss: Loss) -> Gradient:
             if _stepping.is_on() and _validate.is_concrete((params, examples)):
                 total(params)  # which shows the user real values; a gradient has tracers
             _reverse.check_tangents(loss, total, params)
-            (value, count, terms), gradient = tree.sum_and_gradient(total)(params)
+            (value, count, terms), gradient = tree._sum_and_gradient("local.gradients.of_loss", total)(params)
             return Sums(gradient, value, count), terms
 
         # Without an objective of its own, a method has the gradient that all others have.
@@ -226,6 +226,7 @@ def divisor(sums: Sums) -> jax.Array:
 def whole(gradient: Gradient, batch_size: int) -> Callable[[Shared, Cohort, Tree], Sums]:
     """`(shared, client, params) -> Sums` over all of a client's examples, a batch at a time, in float32 or better."""
 
+    @in_step()
     def sums_fn(shared: Shared, client: Cohort, params: Tree) -> Sums:
         key = jax.random.fold_in(_keys.of_client(shared, client), 2**31 - 1)  # past any local step
 

@@ -148,6 +148,7 @@ def split(
       * `send`, `answer` and `learn` together give the gradient of the sum of `loss`, for networks whose examples do not
         influence each other. Each takes only what its party has, and the `key` of the step, which all parties share.
         A party that lacks some examples passes its flags of "present", [B] bool, as the last argument of `learn`.
+        With running statistics, call `answer` and `learn` in a step that `statistics.updating` declares.
 
     Train it like any model: `local.sgd(net.loss, ...)` with `algorithms.centralised`, or with `algorithms.fedavg` if
     there are also many clients, each with examples of its own. Leaves of a batch are each party's columns, "y", and, if
@@ -253,7 +254,7 @@ def split(
             losses = criterion(upper(own["head"], masked(values, knows), key), batch["y"])
             return jnp.sum(losses, dtype=float), jnp.asarray(losses.size, float), losses
 
-        (_, _, losses), (gradient, slopes) = tree.sum_and_gradient(total)((own, received))
+        (_, _, losses), (gradient, slopes) = tree._sum_and_gradient("answer", total)((own, received))
         slopes = jax.tree.map(lambda slope, x: slope.astype(x.dtype), slopes, received)
         down = {
             name: rules.down(slope, batch["y"], knows[name], jax.random.split(border_key(name, key))[1])
@@ -269,7 +270,7 @@ def split(
         def total(own: Tree) -> tuple[jax.Array, jax.Array]:
             return jnp.sum(tree.wide(lower(name, own, x, key)) * slope), jnp.asarray(slope.shape[0], float)
 
-        return tree.sum_and_gradient(total)(own)[1]
+        return tree._sum_and_gradient("learn", total)(own)[1]
 
     def sent_fn(params: Tree, batch: Tree, key: jax.Array) -> dict:
         up = {name: send_fn(name, params["parties"][name], batch[name], key) for name in parties if name != holder}

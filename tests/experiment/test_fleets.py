@@ -2,10 +2,11 @@
 
 import numpy as np
 import pytest
+from flax import nnx
 from helpers.cases import cases
 from helpers.small_comparisons import cells_of, compared
 
-from jfed import data, systems
+from jfed import data, models, systems
 from jfed.experiment._protections import fleets
 
 
@@ -20,6 +21,12 @@ def test_a_phones_time_follows_the_operations_of_each_model():
         np.testing.assert_allclose(flops_of(cell), 4 * 4 * hidden + 6 * hidden * 3, rtol=1e-5)
     with pytest.raises(ValueError, match="Write work=model"):
         cells_of(["fedavg"], fleet="phones:work=much")
+
+
+def test_the_operations_of_a_model_with_running_statistics_count():
+    model = models.from_nnx(lambda rngs: nnx.Sequential(nnx.BatchNorm(4, rngs=rngs), nnx.Linear(4, 3, rngs=rngs)))
+    (cell,) = cells_of(["fedavg"], model=model, fleet="phones:work=model")
+    np.testing.assert_allclose(flops_of(cell), 6 * 4 * 3, rtol=1e-5)
 
 
 @pytest.mark.slow

@@ -12,7 +12,20 @@ from helpers.cases import cases
 from helpers.steps import in_a_step
 from jax.flatten_util import ravel_pytree
 
-from jfed import algorithms, collectives, compress, data, local, mesh, models, parallel, sampling, statistics, tree
+from jfed import (
+    algorithms,
+    collectives,
+    compress,
+    data,
+    local,
+    mesh,
+    models,
+    parallel,
+    sampling,
+    statistics,
+    systems,
+    tree,
+)
 from jfed.parallel import conjugate
 from jfed.privacy import attacks
 
@@ -603,15 +616,34 @@ def test_a_pipeline_of_ones_own_moves_them_by_the_mean_update_of_its_microbatche
         jax.eval_shape(jax.vmap(lambda: program(parts, X.reshape(2, 4, 3), 1 / 8), axis_name="pipe", axis_size=1))
 
 
-@pytest.mark.parametrize(
-    "gradient",
-    [by_vjp, lambda params, x: tree.sum_and_gradient(lambda params: (loss(params, x), None))(params)[1]],
-    ids=["vjp", "sum_and_gradient"],
-)
+def by_sum(params, x):
+    (_, count), gradient = tree.sum_and_gradient(lambda params: (loss(params, x), jnp.sum(x[:, 0] < 9, dtype=float)))(
+        params
+    )
+    return jax.tree.map(lambda g: g / count, gradient)
+
+
+def by_a_part_of_a_round(params, x):
+    rows = local.gradients.of_loss(lambda params, x, key, real=None: jnp.broadcast_to(loss(params, x), len(x)))
+    sums = rows(None, None, params, lambda ahead: local.gradients.Batch(x, jnp.ones(len(x), bool), KEY))
+    return jax.tree.map(lambda g: g / sums.examples, sums.gradient)
+
+
+@pytest.mark.parametrize("gradient", [by_vjp, by_sum, by_a_part_of_a_round])
 def test_no_update_is_handed_out_beside_a_step(gradient):
     with pytest.raises(ValueError, match="Decorate the step of gradient and optimizer"):
         jax.eval_shape(stepping(gradient, optax.sgd(RATE)), FIRST, X)
+    with pytest.raises(ValueError, match="Wrap the whole optimizer"):
+        jax.eval_shape(statistics.updating(stepping(gradient, optax.sgd(RATE))), FIRST, X)
     np.testing.assert_allclose(mean_of(statistics.updating(stepping(gradient))(FIRST, X)), MEAN / 2, rtol=1e-4)
+
+
+def test_the_losses_of_clients_need_no_step():
+    work = local.sgd(
+        lambda params, x, key, real=None: jnp.broadcast_to(loss(params, x), len(x)), optax.sgd(RATE), batch_size=8
+    )
+    cohort = sampling.full(steps=work.steps)(data.population(X, [8]), KEY, 0)
+    np.testing.assert_allclose(systems.losses_of(work)(FIRST, cohort, KEY), [loss(FIRST, X)], rtol=1e-5)
 
 
 def test_a_step_is_checked_whatever_it_returns():

@@ -223,6 +223,13 @@ FAULTS = [
         "tests/models/test_statistics_in_derivatives.py -k multiplied",
     ),
     Fault(
+        "updates: those of a sum over examples are not followed",
+        "jfed/tree.py",
+        "differentiated(is_users or _tracing.now().axes_of_step is not None, *args)",
+        "differentiated(is_users, *args)",
+        "tests/models/test_statistics_in_derivatives.py -k handed_out",
+    ),
+    Fault(
         "updates: their sign does not count",
         "jfed/_reverse/factors.py",
         "-sign * (update.factor or 0.0), update",

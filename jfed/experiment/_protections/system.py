@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from jfed import privacy, systems
-from jfed._base import _marks, _validate
+from jfed._base import _marks, _running, _validate
 from jfed._programs import _inventory
 from jfed._training import _declaration, _linked
 from jfed.core import Algorithm, Summation, Tree
@@ -133,6 +133,7 @@ def _flops_of_example(workload: Workload) -> float:
     params = jax.eval_shape(workload.model.init, key)
     of_loss: Callable = gradients.of_loss(workload.loss)
 
+    @_running.in_step()
     def gradient(params: Tree, batch: Tree, real: jax.Array) -> gradients.Sums:
         return of_loss(None, None, params, lambda _: gradients.Batch(batch, real, key))
 

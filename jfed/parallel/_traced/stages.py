@@ -24,7 +24,7 @@ from jfed.parallel._traced import tracing
 from jfed.parallel._traced.cuts import Chain
 from jfed.parallel._traced.rules import MARK
 from jfed.parallel.pipeline._split_backward import Phases, Variables, split
-from jfed.tree import sum_and_gradient
+from jfed.tree import _sum_and_gradient
 
 _mark = Primitive(MARK)
 operations.declare(_mark, operations.Row(operations.Kind.ELEMENTWISE, axes.elementwise))
@@ -122,7 +122,7 @@ def gradient(
     def with_gradients(*arrays: jax.Array) -> list[jax.Array]:
         *others, key = arrays[len(copies) :]
         params = list(arrays[: len(copies)]), [statistics.Running(x) for x in others[: len(shared)]]
-        differentiated = _running.in_step()(sum_and_gradient(recomputed(loss) if segments else loss))
+        differentiated = _running.in_step()(_sum_and_gradient("on_mesh", recomputed(loss) if segments else loss))
         (total, counted), gradients = differentiated(params, others[len(shared) :], key)
         return [total, jnp.ones_like(total) if counted is None else counted, *jax.tree.leaves(gradients)]
 

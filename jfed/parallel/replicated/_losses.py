@@ -14,7 +14,7 @@ from jfed._base import _running, _validate
 from jfed._jax.equality.content import outline
 from jfed._programs._probe import influence_each_other
 from jfed.core import Tree
-from jfed.tree import has_running, sum_and_gradient, wide
+from jfed.tree import _sum_and_gradient, has_running, wide
 
 
 def loss_and_gradient(where: str, loss: Callable) -> Callable:
@@ -61,7 +61,7 @@ def total_and_gradient(where: str, loss: Callable) -> Callable[..., tuple[Total,
 
     @_running.in_step()
     def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[Total, Tree]:
-        (total, count), gradient = sum_and_gradient(total_loss)(params, batch, key)
+        (total, count), gradient = _sum_and_gradient(where, total_loss)(params, batch, key)
         return Total(total, count), gradient
 
     return gradient_fn
