@@ -93,7 +93,9 @@ def method_of(model: Any, batch: Any, axis: str, devices: Any = 4, **options: An
     if isinstance(model, parallel.Layered):
         return method, state
     frozen = dataclasses.replace(state.frozen, shards=state.frozen.shards.layout.specs())
-    specs = state._make([state.params.layout.specs(), state.optimizer.layout.specs(), jax.P(), frozen])
+    specs = state._replace(
+        params=state.params.layout.specs(), optimizer=state.optimizer.layout.specs(), step=jax.P(), frozen=frozen
+    )
     return method, jax.tree.map(lambda x, spec: x.update(sharding=jax.NamedSharding(devices, spec)), state, specs)
 
 

@@ -141,7 +141,7 @@ def test_a_smoke_run_ends_with_its_summary(name, tmp_path, monkeypatch):
     if name in CURVES:
         assert {"accuracy", "rounds", "bytes_up", "bytes_down", "seconds"} <= set(summary)
         assert summary["bytes_up"] > 0 or name == "train_lm"  # which has no clients
-        assert 0 < summary["accuracy"] < 1 and (out / "metrics.jsonl").exists()
+        assert 0 < summary["accuracy"] < 1 and any(out.rglob("metrics.jsonl"))
 
 
 @pytest.mark.slow
