@@ -24,8 +24,8 @@ from jfed._base import _axis, _tracing
 from jfed._base._running import (
     Label,
     Running,
+    as_step,
     beside_statistics,
-    in_step,
     is_running,
     require_step,
     statistics_of,
@@ -175,7 +175,7 @@ def vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     return _vjp(function, *primals, has_aux=has_aux)
 
 
-@in_step()
+@as_step
 def _vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
     result, summed, *aux = jax.vjp(function, *primals, has_aux=has_aux)  # type: ignore[call-overload]
     if not any(map(is_running, jax.tree.leaves(primals, is_leaf=is_running))):
@@ -186,7 +186,7 @@ def _vjp(function: Callable, *primals: Tree, has_aux: bool = False) -> tuple:
         gradients, totals = averaged(cotangent)
         return with_statistics(gradients, Label.UPDATE.on(totals) if is_checked else totals)
 
-    @in_step()
+    @as_step
     def averaged(cotangent: Tree) -> tuple[Tree, list[jax.Array]]:
         with _tracing.changed(pulls_statistics="sums"):
             backward, shapes = jax.make_jaxpr(summed, return_shape=True)(cotangent)

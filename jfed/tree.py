@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jfed._base import _tracing
-from jfed._base._running import Label, in_step, require_step
+from jfed._base._running import Label, as_step, require_step
 from jfed._host import _xla_cpu
 from jfed._programs import _inventory
 from jfed.core import Tree
@@ -209,7 +209,7 @@ def _sum_and_gradient(where: str, total: Callable, *, is_users: bool = False) ->
         require_step(where, args[0])
         return differentiated(is_users or _tracing.now().axes_of_step is not None, *args)
 
-    @in_step()
+    @as_step
     def differentiated(is_checked: bool, *args: Any) -> tuple[tuple, Tree]:
         floats = _inventory.floats(jax.make_jaxpr(functools.partial(total))(*args).jaxpr)
         overflows = any(x.itemsize < 4 and x != jnp.bfloat16 for x in floats)  # bfloat16 ends where float32 does

@@ -2,6 +2,7 @@
 
 import contextlib
 import enum
+import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -81,9 +82,20 @@ def carried(name: str, function: Callable[[Tree], tuple], tree: Tree, summed_ove
 
 @contextlib.contextmanager
 def in_step() -> Iterator[None]:
-    """Within this block or decorator, the gradient at running statistics is their update."""
+    """Within this block, the gradient at running statistics is their update."""
     with _tracing.changed(is_in_step=True, axes_of_step=None):
         yield
+
+
+def as_step(function: Callable[..., Any]) -> Callable[..., Any]:
+    """The same function within `in_step`, which as a decorator could not be pickled."""
+
+    @functools.wraps(function)
+    def step_fn(*args: Any, **kwargs: Any) -> Any:
+        with in_step():
+            return function(*args, **kwargs)
+
+    return step_fn
 
 
 def require_step(where: str, params: Tree) -> None:

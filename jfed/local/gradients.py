@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from jfed import _reverse, tree
 from jfed._base import _marks, _validate
-from jfed._base._running import in_step
+from jfed._base._running import as_step
 from jfed._programs import _fixed
 from jfed._programs._probe import influence_each_other
 from jfed._training import _keys, _stepping, _whole_batches
@@ -177,7 +177,7 @@ def _counts_filling(loss: Loss, params: Tree, examples: Tree, key: jax.Array) ->
     They do if examples influence each other in the loss, or if it measures running statistics of a batch.
     """
 
-    @in_step()
+    @as_step
     def measured(params: Tree, examples: Tree, key: jax.Array) -> list[jax.Array]:
         """The gradients of running statistics, again for every row: each must be independent of all."""
         gradient = jax.grad(lambda params: jnp.sum(jax.tree.leaves(loss(params, examples, key))[0]))(params)
@@ -226,7 +226,7 @@ def divisor(sums: Sums) -> jax.Array:
 def whole(gradient: Gradient, batch_size: int) -> Callable[[Shared, Cohort, Tree], Sums]:
     """`(shared, client, params) -> Sums` over all of a client's examples, a batch at a time, in float32 or better."""
 
-    @in_step()
+    @as_step
     def sums_fn(shared: Shared, client: Cohort, params: Tree) -> Sums:
         key = jax.random.fold_in(_keys.of_client(shared, client), 2**31 - 1)  # past any local step
 

@@ -184,7 +184,7 @@ def _sgd(sums_of: Gradient, optimizer: optax.GradientTransformation, batching: B
             return _batch(shared, client, client.start + place, real, t, ahead)
 
         with _whole_batches.of(lambda: batching.size) if batching.drop_last else contextlib.nullcontext():
-            sums = _running.in_step()(sums_of)(shared._replace(epoch=epoch), client, carry.params, batch)
+            sums = _running.as_step(sums_of)(shared._replace(epoch=epoch), client, carry.params, batch)
         carry = carry._replace(loss=_terms.with_batch(carry.loss, sums), examples=carry.examples + sums.examples)
         return _descend(optimizer, shared, client, carry, sums, epoch, t, last=t + 1 >= client.steps)
 
@@ -321,7 +321,7 @@ def stochastic_gradient(loss: Loss, *, batch_size: int) -> ClientWork:
         row = client.start + shuffle.position(carry.order, place, client.size, epoch=t // batches)
         batch = _batch(shared, client, row, real, t)
         with _whole_batches.of_first_batches(batch_size):
-            return _added(carry, _running.in_step()(sums_of)(shared, client, carry.params, lambda ahead: batch))
+            return _added(carry, _running.as_step(sums_of)(shared, client, carry.params, lambda ahead: batch))
 
     return ClientWork(
         steps=lambda size: jnp.ones_like(jnp.asarray(size)),
@@ -344,7 +344,7 @@ def _add_chunk(sums_of: Gradient, chunk_size: int, shared: Shared, client: Cohor
         row, real = client_rows(client, (t + ahead) % num_batches(client.size, chunk_size), chunk_size)
         return _batch(shared, client, row, real, t, ahead)
 
-    return _added(carry, _running.in_step()(sums_of)(shared, client, carry.params, chunk))
+    return _added(carry, _running.as_step(sums_of)(shared, client, carry.params, chunk))
 
 
 def _added(carry: Carry, sums: Sums) -> Carry:

@@ -82,7 +82,7 @@ def vafl(
         return {"head": parts["head"]["head"], "parties": parts["head"]["parties"] | own}
 
     @_varying.on_any_types
-    @_running.in_step()
+    @_running.as_step
     def round_fn(state: VAFLState, batch: Tree, key: jax.Array) -> tuple[VAFLState, dict]:
         _, elapsed = next_to_finish(state.due, jnp.ones(len(seconds), bool))
         done = state.due <= elapsed * (1 + 1e-5)  # remainders of equal times differ in their last bits

@@ -43,7 +43,7 @@ def fedbcd(net: Split, optimizer: optax.GradientTransformation, *, steps: int = 
     optimizer = _running.beside_statistics(_optimizer.transform_of("fedbcd", "optimizer", optimizer))
 
     @_varying.on_any_types
-    @_running.in_step()
+    @_running.as_step
     def round_fn(state: FedBCDState, batch: Tree, key: jax.Array) -> tuple[FedBCDState, dict]:
         sent = net.sent(state.params, batch, key)
         up = {name: messages["up"] for name, messages in sent.items()}

@@ -274,7 +274,7 @@ def split(
 
     def sent_fn(params: Tree, batch: Tree, key: jax.Array) -> dict:
         up = {name: send_fn(name, params["parties"][name], batch[name], key) for name in parties if name != holder}
-        _, _, down = _running.in_step()(answer_fn)(params, batch, up, key)
+        _, _, down = _running.as_step(answer_fn)(params, batch, up, key)
         return {name: {"up": up[name], "down": down[name]} for name in up}
 
     return Split(init_fn, apply_fn, loss_fn, sent_fn, send_fn, answer_fn, learn_fn, holder)

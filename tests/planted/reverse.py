@@ -281,8 +281,8 @@ FAULTS = [
     Fault(
         "updates: a round is not checked",
         "jfed/_cpu/_cores/call.py",
-        "calling(as_step, _reverse.check_round)",
-        "calling(as_step)",
+        "(round_fn), _reverse.check_round)",
+        "(round_fn))",
         "tests/models/test_statistics_in_derivatives.py -k round_that_changes",
     ),
     Fault(
@@ -309,7 +309,7 @@ FAULTS = [
     Fault(
         "updates: a round is no step",
         "jfed/_cpu/_cores/call.py",
-        "_reverse.calling(as_step, ",
+        "_reverse.calling(_running.as_step(round_fn), ",
         "_reverse.calling(round_fn, ",
         "tests/models/test_statistics_in_derivatives.py -k within_a_round",
     ),

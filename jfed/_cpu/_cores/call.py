@@ -47,13 +47,7 @@ def entered(round_fn: Callable) -> Callable:
 
     This holds for all rounds that it calls, and `jax.grad` goes through their loops. The caller checks that it is pure.
     """
-
-    @functools.wraps(round_fn)
-    def as_step(*args: Any, **kwargs: Any) -> Any:
-        with _running.in_step():
-            return round_fn(*args, **kwargs)
-
-    reversible = _reverse.calling(as_step, _reverse.check_round)
+    reversible = _reverse.calling(_running.as_step(round_fn), _reverse.check_round)
 
     @functools.wraps(round_fn)
     def outermost(*args: Any, **kwargs: Any) -> Any:

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from jfed import tree
 from jfed._base import _validate
-from jfed._base._running import in_step
+from jfed._base._running import as_step
 from jfed.algorithms._pooled import pooled_sum
 from jfed.core import Population, Tree
 
@@ -44,7 +44,7 @@ def measure_statistics(model: Any, params: Tree, population: Population, *, batc
     # A weight's place holds a number without influence, whose momentum of 0 then keeps the weight.
     statistics = tree.wide(tree.with_running(jax.tree.map(lambda x: jnp.zeros(()), params), params))
 
-    @in_step()
+    @as_step
     def gradient(old: float, examples: Tree, real: jax.Array) -> Tree:
         def output(held: Tree) -> jax.Array:
             told = {"real": real} if _validate.takes(model.apply, "real") else {}

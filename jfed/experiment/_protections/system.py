@@ -133,7 +133,7 @@ def _flops_of_example(workload: Workload) -> float:
     params = jax.eval_shape(workload.model.init, key)
     of_loss: Callable = gradients.of_loss(workload.loss)
 
-    @_running.in_step()
+    @_running.as_step
     def gradient(params: Tree, batch: Tree, real: jax.Array) -> gradients.Sums:
         return of_loss(None, None, params, lambda _: gradients.Batch(batch, real, key))
 

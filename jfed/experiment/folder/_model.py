@@ -10,7 +10,7 @@ from typing import Any
 import jax
 
 from jfed import messages
-from jfed._base._running import in_step
+from jfed._base._running import as_step
 from jfed._host import _torch
 from jfed._jax import unread
 from jfed._jax.equality.digest import digest
@@ -37,7 +37,7 @@ def program(cell: Cell, examples: Tree) -> str:
 
 
 def _program(cell: Cell, examples: Tree) -> str:
-    @in_step()
+    @as_step
     def computed(key: jax.Array, batch: Tree) -> Tree:
         params = cell.model.init(key)
         losses, backward = jax.vjp(lambda params: jax.tree.leaves(cell.workload.loss(params, batch, key))[0], params)

@@ -122,7 +122,7 @@ def gradient(
     def with_gradients(*arrays: jax.Array) -> list[jax.Array]:
         *others, key = arrays[len(copies) :]
         params = list(arrays[: len(copies)]), [statistics.Running(x) for x in others[: len(shared)]]
-        differentiated = _running.in_step()(_sum_and_gradient("on_mesh", recomputed(loss) if segments else loss))
+        differentiated = _running.as_step(_sum_and_gradient("on_mesh", recomputed(loss) if segments else loss))
         (total, counted), gradients = differentiated(params, others[len(shared) :], key)
         return [total, jnp.ones_like(total) if counted is None else counted, *jax.tree.leaves(gradients)]
 

@@ -265,7 +265,7 @@ def _step(method: _Method, before: HybridState, batch: tuple, key: jax.Array) ->
     """Updates both parts of the model on a worker's examples."""
     (features, dense, state, dense_state, count), (x, y) = before, batch
     model, turns, axis_name = method.model, method.turns, method.team.axis_name
-    h, back = _running.in_step()(statistics.vjp)(lambda features: model.features(features, x), features)
+    h, back = _running.as_step(statistics.vjp)(lambda features: model.features(features, x), features)
     if h.shape != (x.shape[0], dense[0].kernel.shape[0]):
         raise ValueError(
             f"{method.where}: model.features returned shape {h.shape} for {x.shape[0]} examples, but the first dense "

@@ -205,7 +205,7 @@ def _accumulated(functions: Functions, recompute: bool) -> Callable:
         chunk = parts._replace(blocks=jax.tree.map(lambda x: x[0], parts.blocks))
 
         def of_microbatch(batch: Tree) -> tuple[jax.Array, Parts]:
-            value, pull = _running.in_step()(statistics.vjp)(lambda parts: loss(parts, batch), chunk)
+            value, pull = _running.as_step(statistics.vjp)(lambda parts: loss(parts, batch), chunk)
             return value, *pull(jnp.ones_like(value))
 
         value, total = _workers.added_up(of_microbatch, batch)

@@ -56,7 +56,7 @@ def phases(f: Callable, params: Tree, h: Tree, *, recompute: bool) -> Phases:
     """
 
     def joint(params: Tree, h: Tree, dy: Tree) -> tuple:
-        y, pull = _running.in_step()(statistics.vjp)(f, params, h)
+        y, pull = _running.as_step(statistics.vjp)(f, params, h)
         return y, *pull(dy)
 
     y = jax.eval_shape(f, params, h)

@@ -234,7 +234,7 @@ def _output_gradient(device: _Device, tick: _Tick, carry: _Carry, then: Parts) -
             losses = device.functions.leave(leave, y, read(device.batch, tick.microbatch))
             return jnp.sum(losses.astype(loss.dtype)) * device.scale
 
-        value, pull = _running.in_step()(statistics.vjp)(total, then.leave, y)
+        value, pull = _running.as_step(statistics.vjp)(total, then.leave, y)
         of_leave, dy = pull(jnp.ones_like(value))
         return dy, device.weights.learn(state, Gradient(leave=of_leave)), loss + value
 
@@ -248,7 +248,7 @@ def _sent_back(device: _Device, tick: _Tick, carry: _Carry, then: Parts, dh: Tre
 
     def entered(state: Any) -> Any:
         batch = read(device.batch, tick.microbatch)
-        _, pull = _running.in_step()(statistics.vjp)(lambda enter: device.functions.enter(enter, batch), then.enter)
+        _, pull = _running.as_step(statistics.vjp)(lambda enter: device.functions.enter(enter, batch), then.enter)
         return device.weights.learn(state, Gradient(enter=pull(dh)[0]))
 
     state = _one_of([tick.first], [entered], carry.weights)

@@ -59,7 +59,7 @@ def total_and_gradient(where: str, loss: Callable) -> Callable[..., tuple[Total,
     """Differentiates a loss of `total_of`: `(params, batch, key) -> (Total, gradient of its loss)`."""
     total_loss = total_of(where, loss)
 
-    @_running.in_step()
+    @_running.as_step
     def gradient_fn(params: Tree, batch: Tree, key: jax.Array) -> tuple[Total, Tree]:
         (total, count), gradient = _sum_and_gradient(where, total_loss)(params, batch, key)
         return Total(total, count), gradient
