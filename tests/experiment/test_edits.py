@@ -249,7 +249,12 @@ def test_objects_of_jfed_that_swap_places_between_containers_are_an_edit(parts, 
 
 @pytest.mark.parametrize(
     "parts",
-    ["set(map(compress.top_k, order))", "{x: compress.top_k(x) for x in order}", "list(map(compress.top_k, order))"],
+    [
+        "set(map(compress.top_k, order))",
+        "{x: compress.top_k(x) for x in order}",
+        "list(map(compress.top_k, order))",
+        "list((compress.top_k(x), 1) for x in order)",
+    ],
 )
 def test_the_objects_of_jfed_in_a_set_or_a_dict_have_no_order(parts, loaded, monkeypatch):
     factory = "order = sorted([0.1, 0.2, 0.3, 0.4, 0.5], reverse=os.environ.get('RATE') < '0.9')\n    "

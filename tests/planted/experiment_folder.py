@@ -148,7 +148,7 @@ FAULTS = [
         "jfed/experiment/folder/_untraced.py",
         "_DEPTH = 3",
         "_DEPTH = 1",
-        "tests/experiment/test_edits.py -k swap_places",
+        "tests/experiment/test_edits.py -k have_no_order",
     ),
     Fault(
         "edits: the order of a set counts",
